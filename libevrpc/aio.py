@@ -29,7 +29,6 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc.call.stream import Stream
 from libevrpc.client import stubs
-from libevrpc.client.attempts import Attempts
 from libevrpc.client.broadcast import Mode, broadcast, refuse_key
 from libevrpc.client.client import ClientBase
 from libevrpc.client.drivers import LoopDriver, send_oneway
@@ -48,10 +47,9 @@ from libevrpc.client.proxy import (
 )
 from libevrpc.client.streaming import Exchange, StreamHandle, new_stream, offer_stream
 from libevrpc.client.stubs import CallArguments, MethodBase, StreamArguments
-from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, UsageError
 from libevrpc.net import background_loop
-from libevrpc.net.asyncio_bridge import Waiter, running_loop
+from libevrpc.net.asyncio_bridge import Waiter, bridge_of, settle_future
 from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 
 if TYPE_CHECKING:
@@ -89,17 +87,10 @@ def _call(options: CallOptions, request: Any) -> Awaitable[Any]:
 
 async def _drive(options: CallOptions, payload: Any) -> Any:
     """Make a unary call on the running loop; cancel it if this task is cancelled."""
-
-    def on_end(response: Any, error: RpcError | None) -> None:
-        try:
-            ended.set_result((response, error))
-        except (asyncio.InvalidStateError, RuntimeError):
-            return  # the task was cancelled, or its loop is closed
-
-    loop = running_loop()
+    loop = asyncio.get_running_loop()
     process = background_loop.process
-    ended: asyncio.Future[tuple[Any, RpcError | None]] = loop.loop.create_future()
-    driver = LoopDriver(Attempts(options, payload, monotonic_s()), loop, on_end)
+    ended: asyncio.Future[tuple[Any, RpcError | None]] = loop.create_future()
+    driver = LoopDriver(options, payload, bridge_of(loop), partial(settle_future, ended))
     try:
         driver.start()
         response, error = await ended

@@ -3,12 +3,14 @@
 import contextvars
 import decimal
 import multiprocessing
+import ssl
 import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from itertools import compress, starmap
 from pathlib import Path
 from typing import Protocol
+from unittest import mock
 
 import grpc
 import pytest
@@ -96,6 +98,14 @@ def test_protocol_mark():
         pass
 
     assert [each._is_protocol for each in (Declared, Implemented)] == [True, False]  # noqa: SLF001
+
+
+def test_tls_object():
+    """The two methods that C calls only pass their arguments on."""
+    tls = ssl.create_default_context().wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), False, "host")
+    tls._sslobj = inner = mock.Mock(spec=tls._sslobj)  # noqa: SLF001
+    assert (tls.write(b"x"), tls.read(5)) == (inner.write.return_value, inner.read.return_value)
+    assert inner.mock_calls == [mock.call.write(b"x"), mock.call.read(5)]
 
 
 @pytest.mark.skipif(sys.version_info < (3, 13), reason="earlier versions always have the GIL")

@@ -14,7 +14,6 @@ streams. One that does not yield only runs before; it may also return a context 
 client, one that yields again repeats a unary call.
 """
 
-# ruff: noqa: SLF001 - the functions of this file share the state of `Call`, which users must not
 from __future__ import annotations
 
 import inspect
@@ -23,6 +22,7 @@ from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Literal
 
 from libevrpc.errors import UsageError
+from libevrpc.native import accelerated
 
 Interceptor = Callable[["Call"], object]
 REPEATS_MAX = 16
@@ -54,15 +54,15 @@ class Call:
     """
 
     __slots__ = (
-        "_holder",
-        "_repeats_left",
         "answered",
         "deadline_s",
         "entered",
+        "holder",
         "metadata",
         "method",
         "on_request",
         "on_response",
+        "repeats_left",
         "request",
         "service",
         "side",
@@ -71,6 +71,7 @@ class Call:
         "streams_responses",
     )
 
+    @accelerated
     def __init__(
         self,
         side: Literal["client", "server"],
@@ -89,23 +90,23 @@ class Call:
         self.request = request
         self.metadata = metadata
         self.deadline_s = deadline_s
-        self._holder = holder  # has the controller, or makes it: most interceptors need none
         self.answered = False
         self.on_request: list[Callable[[Any], object]] = []
         self.on_response: list[Callable[[Any], object]] = []
-        # These two are for `Chain` and the server's subclass, not for interceptors.
+        # The rest is for `Chain`, C and the server's subclass, not for interceptors.
+        self.holder = holder  # has the controller, or makes it: most interceptors need none
         self.stored_response: Any = None
         self.entered: list[Any] = []  # what each interceptor has returned, while it is entered
-        self._repeats_left = REPEATS_MAX if repeatable else 0
+        self.repeats_left = REPEATS_MAX if repeatable else 0
 
     @property
     def controller(self) -> Any:
         """The `ClientController` or `ServerController`."""
-        return self._holder.controller or self._holder.new_controller()
+        return self.holder.controller or self.holder.new_controller()
 
     @controller.setter
     def controller(self, value: Any) -> None:
-        self._holder.controller = value
+        self.holder.controller = value
 
     @property
     def response(self) -> Any:
@@ -133,6 +134,14 @@ def is_generator(function: Callable[..., Any]) -> bool:
     return yields and _has_code(plain)
 
 
+def _always_makes_generator(function: Callable[..., Any]) -> bool:
+    """Return True if calling a function or an object runs no code, and makes a plain generator."""
+    return any(
+        inspect.isgeneratorfunction(each) and _has_code(each)
+        for each in (function, type(function).__call__)
+    )
+
+
 def _has_code(function: object) -> bool:
     """Return False for a mock of a function: `inspect` finds every flag set in its mocked code."""
     return isinstance(getattr(getattr(function, "__code__", None), "co_flags", 0), int)
@@ -144,9 +153,14 @@ class Chain:
     A call is `enter`ed, made, and then `leave`s, also if `enter` has raised. The generators are
     driven directly: with contextlib, an interceptor that only yields cost as much as the call.
 
+    Attributes:
+        never_waits: all are plain generators, so an async call needs only `enter` and `leave`.
+
     Raises:
         UsageError: they are not a list of functions.
     """
+
+    __slots__ = ("interceptors", "is_async", "never_waits")
 
     def __init__(self, interceptors: Iterable[Interceptor]) -> None:
         given: Any = interceptors
@@ -155,7 +169,9 @@ class Chain:
         if not all(map(callable, self.interceptors)):
             raise UsageError("argument interceptors: must be a list of functions that take a call")
         self.is_async = any(map(is_async, self.interceptors))
+        self.never_waits = all(map(_always_makes_generator, self.interceptors))
 
+    @accelerated
     def enter(self, call: Call) -> bool:
         """Run each interceptor that is not entered up to its `yield`; False: one has answered."""
         entered = call.entered
@@ -171,9 +187,10 @@ class Chain:
             elif next(made, _DONE) is not _DONE:
                 entered.append(made)
             else:
-                _check_answered(call)
+                check_answered(call)
         return not call.answered
 
+    @accelerated
     def leave(self, call: Call, error: BaseException | None, check: _Check = None) -> bool:
         """Run the rest of the interceptors; return True if one repeats the call from `enter` on.
 
@@ -193,9 +210,9 @@ class Chain:
             try:
                 if error is None and type(made) is GeneratorType:
                     if next(made, _DONE) is not _DONE:
-                        return _repeat(call, error)
+                        return repeat(call, error)
                 elif _leave(made, error):
-                    return _repeat(call, error)
+                    return repeat(call, error)
                 error = None
             except BaseException as exc:  # noqa: BLE001 - it goes to the next interceptor
                 error = exc
@@ -225,7 +242,7 @@ class Chain:
                 if first is not _DONE:
                     entered.append(made)
                 else:
-                    _check_answered(call)
+                    check_answered(call)
             elif hasattr(made, "__aenter__"):
                 await made.__aenter__()
                 entered.append(_AsyncExit(made))
@@ -251,9 +268,9 @@ class Chain:
                 else:
                     yields_again = _leave(made, error)
                 if yields_again:
-                    if type(made) is AsyncGeneratorType and not call._repeats_left:
-                        await made.aclose()  # `_repeat` can close only a plain generator
-                    return _repeat(call, error)
+                    if type(made) is AsyncGeneratorType and not call.repeats_left:
+                        await made.aclose()  # `repeat` can close only a plain generator
+                    return repeat(call, error)
                 error = None
             except BaseException as exc:  # noqa: BLE001 - it goes to the next interceptor
                 error = exc
@@ -285,7 +302,8 @@ def _enter(made: Any) -> Any:
     return made
 
 
-def _check_answered(call: Call) -> None:
+def check_answered(call: Call) -> None:
+    """Require that an interceptor which has ended without a `yield` has set the response."""
     if not call.answered:  # it may have meant to refuse the call
         raise UsageError(
             "an interceptor has returned without a yield: it must yield, raise or set call.response"
@@ -338,9 +356,9 @@ def _details(error: BaseException | None) -> tuple[Any, ...]:
     return (None, None, None) if error is None else (type(error), error, error.__traceback__)
 
 
-def _repeat(call: Call, error: BaseException | None) -> bool:
+def repeat(call: Call, error: BaseException | None) -> bool:
     """Prepare to repeat a call. If that is not possible, the `error` of its last try stands."""
-    if not call._repeats_left:
+    if not call.repeats_left:
         if type(generator := call.entered[-1]) is GeneratorType:
             generator.close()
         if error is not None and call.side == "client":
@@ -349,7 +367,7 @@ def _repeat(call: Call, error: BaseException | None) -> bool:
             f"an interceptor of {call.service}.{call.method} has yielded again: only the unary"
             f" calls of a client can be repeated, up to {REPEATS_MAX} times"
         )
-    call._repeats_left -= 1
+    call.repeats_left -= 1
     call.stored_response = None
     call.answered = False
     return True

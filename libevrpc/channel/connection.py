@@ -114,7 +114,7 @@ class Connection(ConnectionState):
         """See `ClientConnection`."""
         if call.stream is not None:  # a stream is not repeated, so it must not miss a GOAWAY
             self._reader.read_arrived()
-        if not self._start(call, frame):
+        if not self._reader.start(call, frame):
             self.pending.post_done(call)
 
     def send_oneway(self, call: ClientCall, frame: Sized) -> bool:
@@ -125,7 +125,7 @@ class Connection(ConnectionState):
             self.start(call, frame)
             return False
         if self._engine.features.oneway is Oneway.AWAITED_REPLY:
-            return not self._start(call, frame)
+            return not self._reader.start(call, frame)
         transport = self.pending.transport
         sent = transport is not None and type(frame) is bytes and transport.send(frame, call)
         if not sent:
@@ -143,17 +143,6 @@ class Connection(ConnectionState):
     def cancel(self, call: ClientCall) -> bool:
         """See `ClientConnection`."""
         return self.pending.cancel(call)
-
-    def _start(self, call: ClientCall, frame: Sized | None) -> bool:
-        try:
-            started = self.pending.start(call, frame)
-            if started:
-                self._reader.read_for(call)
-        except BaseException:
-            self.pending.forget(call)
-            self.abandon(call)
-            raise
-        return started
 
     def abandon(self, call: ClientCall) -> None:
         """See `ReaderOwner`."""

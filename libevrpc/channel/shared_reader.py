@@ -35,7 +35,7 @@ import select
 import threading
 import weakref
 from collections.abc import Callable, Sized
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 from libevrpc.channel.pending import (
     FINISHED,
@@ -91,6 +91,8 @@ class ReaderOwner(Protocol):
 class Watcher(CallLoop, Protocol):
     """An asyncio loop that watches sockets; see `AsyncioLoop`."""
 
+    readers: dict[int, Any]
+
     def prepare(self) -> object:
         """Let any thread call `watch` from now on."""
 
@@ -103,7 +105,7 @@ class Watcher(CallLoop, Protocol):
 
 @replaceable
 class ReaderCore:
-    """What a caller does that finds no other reader.
+    """What a caller or an asyncio loop does that finds no other reader.
 
     Args:
         fresh_s, turn_s: see `_FRESH_S` and `_TURN_S`.
@@ -139,6 +141,9 @@ class ReaderCore:
     read_long: Callable[[ClientCall], None]
     hand_over: Callable[[], None]
     expire: Callable[[ClientCall], None]
+    read_for: Callable[[ClientCall], None]
+    pause_watcher: Callable[[Watcher], None]
+    end_after_interrupt: Callable[[], None]
 
     def __init__(
         self, pending: PendingCalls, lock: threading.Lock, fresh_s: float, turn_s: float
@@ -172,6 +177,32 @@ class ReaderCore:
         except BaseException:  # Ctrl-C, or another exception of a signal handler
             self.owner.abandon(call)
             raise
+
+    def start(self, call: ClientCall, frame: Sized | None, /) -> bool:
+        """Do `PendingCalls.start`, and make sure that the reply is read."""
+        try:
+            started = self.pending.start(call, frame)
+            loop: Any = call.loop
+            if started and (loop is None or loop.readers.get(self.fd) is not self):
+                self.read_for(call)
+        except BaseException:
+            self.pending.forget(call)
+            self.owner.abandon(call)
+            raise
+        return started
+
+    def on_readable(self, loop: Watcher, /) -> None:
+        """Read once for an asyncio loop that watches the socket, unless there is a reader."""
+        if not self.lock.acquire(False):
+            self.pause_watcher(loop)
+            return
+        try:
+            self.read()
+        except BaseException:  # such as Ctrl-C
+            self.end_after_interrupt()
+            raise
+        finally:
+            self.release()
 
     def read_until_done(self, call: ClientCall, /) -> bool:
         """Read until `call` is done or its deadline has come, then hand the reading over.
@@ -308,7 +339,7 @@ class SharedReader(ReaderCore):
         except KeyError:
             return False
         except BaseException:  # such as Ctrl-C
-            self._end_after_interrupt()
+            self.end_after_interrupt()
             raise
         return waiter.stage is not CallStage.INTERRUPTED
 
@@ -406,7 +437,7 @@ class SharedReader(ReaderCore):
         if call.stage is FINISHED:
             return
         if call.stage is RUNNING:
-            self._end_after_interrupt()
+            self.end_after_interrupt()
             # The call may be a waiter or not. If another thread makes it the reader now, that
             # thread finds INTERRUPTED and hands over itself. This thread may do so as
             # well: on a connection that has ended, a second hand-over changes nothing.
@@ -417,7 +448,7 @@ class SharedReader(ReaderCore):
         if self.reader is call or call.made_reader:
             self.hand_over()
 
-    def _end_after_interrupt(self) -> None:
+    def end_after_interrupt(self) -> None:
         """End the connection: data may be read and not decoded, or a hand-over be done in part."""
         self.owner.end(_INTERRUPTED)
         # This thread may have taken a call from `calls` or `waiters` without waking its caller.
@@ -434,30 +465,20 @@ class SharedReader(ReaderCore):
     def read_for(self, call: ClientCall) -> None:
         """Make sure that the reply to a call with `on_done` is read. On its loop, if it has one."""
         if call.loop is not None:
-            if call.loop not in self._watchers:
-                self._watch(cast("Watcher", call.loop))
+            self._watch(cast("Watcher", call.loop))
         elif not self.loop_reads:
             self.wanted = True
             if self.lock.acquire(False):
                 self.hand_over()
 
-    def on_readable(self, loop: Watcher) -> None:
-        """Read once for an asyncio loop that watches the socket, unless there is a reader."""
-        if not self.lock.acquire(False):
-            with self._watch_lock:  # while it watches, the loop would spin until the reader reads
-                self._unwatch(loop)
-                self._paused_watchers.add(loop)
-            self.wanted = True
-            if self.lock.acquire(False):
-                self.hand_over()
-            return
-        try:
-            self.read()
-        except BaseException:  # such as Ctrl-C
-            self._end_after_interrupt()
-            raise
-        finally:
-            self.release()
+    def pause_watcher(self, loop: Watcher) -> None:
+        """Stop a loop from watching until the reader hands over: it would spin meanwhile."""
+        with self._watch_lock:
+            self._unwatch(loop)
+            self._paused_watchers.add(loop)
+        self.wanted = True
+        if self.lock.acquire(False):
+            self.hand_over()
 
     def _watch(self, loop: Watcher) -> None:
         with self._watch_lock:
@@ -506,7 +527,7 @@ class SharedReader(ReaderCore):
                     if self.last_read_s == before_s or self.owner.down is not None:
                         break
             except BaseException:  # such as Ctrl-C
-                self._end_after_interrupt()
+                self.end_after_interrupt()
                 raise
             finally:
                 self.release()

@@ -44,6 +44,7 @@ from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ClientSettings, requested_keep_bytes, tls_mode
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
+from libevrpc.native import accelerated
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
 from libevrpc.net.dialer import DialOptions, ProxyOf, Secure
@@ -293,6 +294,7 @@ class ClientBase:
         if self._lost_streams:
             raise self._lost_streams.pop()
 
+    @accelerated
     def call_options(
         self,
         spec: MethodSpec,
@@ -415,7 +417,7 @@ class ClientBase:
             ),
             calls_max=settings.calls_per_connection_max,
             unsent_bytes_max=settings.unsent_bytes_max,
-            read_token=self._token,
+            read_token=self._token if settings.token_file else None,
             keep_freed_bytes=requested_keep_bytes(settings),
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             on_stream_lost=self._lost_streams.append,

@@ -60,7 +60,7 @@ def run_blocking(
     if options.hedged and oneway is None:
         return waited(start_future(options, payload))
     now_s = monotonic_s() if call is None else call.started_s
-    attempts = Attempts(options, payload, now_s) if oneway is None else oneway.attempts
+    attempts = Attempts(options, payload, now_s) if oneway is None else oneway.tries()
     step: Step | tuple[Endpoint, Channel]
     while True:
         if call is None:
@@ -114,8 +114,9 @@ def send_oneway(options: CallOptions, payload: Sized) -> None:
             text = "one-way calls lost count=%d last=%s: %s"
             log.warning(text, lost, options.spec.label, error.text)
 
-    attempts = Attempts(options, payload, monotonic_s(), oneway=True)
-    run_blocking(options, payload, oneway=LoopDriver(attempts, None, log_loss))
+    driver = LoopDriver(options, payload, None, log_loss)
+    driver.attempts = Attempts(options, payload, driver.started_s, oneway=True)
+    run_blocking(options, payload, oneway=driver)
 
 
 def start_future(
@@ -131,17 +132,14 @@ def start_future(
     """
     if future is None:
         future = Completion()
-    try:
-        attempts = Attempts(options, payload, monotonic_s(), stream)
-    except RpcError as error:
-        future.settle(None, error)
+    driver = LoopDriver(options, payload, loop, future.settle)
+    if stream is not None and not driver.prepare(stream):
+        return future
+    future.on_cancel = driver.cancel
+    if stream is not None and stream.closed:  # the handler that makes the call is cancelled
+        driver.cancel()
     else:
-        driver = LoopDriver(attempts, loop, future.settle)
-        future.on_cancel = driver.cancel
-        if stream is not None and stream.closed:  # the handler that makes the call is cancelled
-            driver.cancel()
-        else:
-            driver.start()
+        driver.start()
     return future
 
 
@@ -172,21 +170,64 @@ class LoopDriver:
     Args:
         loop: None: the background loop.
         on_end: called once, on the loop, or within `start`.
+
+    Attributes:
+        attempts: None while C makes a first try, which needs them only if it fails; see `tries`.
+        unclaimed: has `on_end`. Popping is atomic, and the thread that pops it ends the call.
+        running: the tries that are in flight.
     """
 
-    __slots__ = ("__weakref__", "_loop", "_on_end", "_own_loop", "_pauses", "_running", "attempts")
+    __slots__ = (
+        "__weakref__",
+        "attempts",
+        "options",
+        "own_loop",
+        "pauses",
+        "payload",
+        "running",
+        "started_s",
+        "unclaimed",
+    )
 
-    def __init__(self, attempts: Attempts, loop: CallLoop | None, on_end: OnEnd) -> None:
-        self.attempts = attempts
-        self._own_loop = loop
-        self._loop: CallLoop = loop or attempts.options.settings.loop
-        self._on_end = [on_end]  # popping is atomic, and the thread that pops it ends the call
-        self._running: dict[ClientCall, ClientConnection] = {}
-        self._pauses: tuple[_Pause, ...] = ()  # a hedged call can have two
+    @accelerated
+    def __init__(
+        self, options: CallOptions, payload: Sized, loop: CallLoop | None, on_end: OnEnd
+    ) -> None:
+        self.options = options
+        self.payload = payload
+        self.own_loop = loop
+        self.started_s = monotonic_s()
+        self.attempts: Attempts | None = None
+        self.unclaimed = [on_end]
+        self.running: dict[ClientCall, ClientConnection] = {}
+        self.pauses: tuple[_Pause, ...] = ()  # a hedged call can have two
 
+    @property
+    def _loop(self) -> CallLoop:
+        return self.own_loop or self.options.settings.loop
+
+    def prepare(self, stream: ClientStream | None = None) -> bool:
+        """Make `attempts`; return False if the call has ended because they refuse its request."""
+        try:
+            self.attempts = Attempts(self.options, self.payload, self.started_s, stream)
+        except RpcError as error:
+            if (on_end := self._claim()) is not None:
+                on_end(None, error)
+            return False
+        return True
+
+    def tries(self) -> Attempts:
+        """Return `attempts` of a call that has started. C starts none that they would refuse."""
+        if self.attempts is None:
+            self.attempts = Attempts(self.options, self.payload, self.started_s)
+        return self.attempts
+
+    @accelerated
     def start(self) -> None:
         """Begin the first try. Any thread for the background loop."""
-        attempts = self.attempts
+        if self.attempts is None and not self.prepare():
+            return
+        attempts = self.tries()
         self._try(attempts.started_s)
         if attempts.options.hedged and attempts.stream is None:  # a stream has one server
             self._plan_hedge()
@@ -197,7 +238,7 @@ class LoopDriver:
             return False
 
         def end() -> None:
-            on_end(None, self.attempts.fail(cancel_error(), monotonic_s()))
+            on_end(None, self.tries().fail(cancel_error(), monotonic_s()))
 
         self._cancel_tries()
         if self._loop.on_loop() or not self._loop.post(end):
@@ -206,13 +247,13 @@ class LoopDriver:
 
     def send(self, connection: ClientConnection, call: ClientCall, frame: Sized) -> bool:
         """Send a one-way request; return True if its call is done already. Any thread."""
-        call.on_done = self._on_done
+        call.on_done = self.on_done
         if done := connection.send_oneway(call, frame):
             call.on_done = None
         return done
 
     def _try(self, now_s: float) -> None:
-        attempts = self.attempts
+        attempts = self.tries()
         step = attempts.route(now_s)
         if not isinstance(step, tuple):
             self._go_on(step, now_s)
@@ -220,7 +261,7 @@ class LoopDriver:
         endpoint, channel = step
         connection = channel.connection()
         call = new_client_call(
-            connection.next_id(), attempts.deadline_s, self._on_done, self._own_loop
+            connection.next_id(), attempts.deadline_s, self.on_done, self.own_loop
         )
         try:
             frame = attempts.request(call, endpoint, connection.open, now_s)
@@ -228,55 +269,57 @@ class LoopDriver:
             self._go_on(error, now_s)
             return
         if not attempts.oneway:
-            self._running[call] = connection
+            self.running[call] = connection
             connection.start(call, frame)
-            if not self._on_end:  # `cancel` may have come before there was this try
+            if not self.unclaimed:  # `cancel` may have come before there was this try
                 connection.cancel(call)
         elif self.send(connection, call, frame):
-            self._on_done(call)
+            self.on_done(call)
 
-    def _on_done(self, call: ClientCall) -> None:
-        self._running.pop(call, None)
+    @accelerated
+    def on_done(self, call: ClientCall) -> None:
+        """Go on after a try that is done."""
+        self.running.pop(call, None)
         try:
             # Also after the call has ended: the balancer learns how long a cancelled try waited.
             now_s = monotonic_s()
-            step = self.attempts.after(call, now_s)
+            step = self.tries().after(call, now_s)
             if type(step) is Reply:
                 self._finish(step, now_s)
-            elif self._on_end:
+            elif self.unclaimed:
                 self._go_on(step, now_s)
         except Exception as exc:  # noqa: BLE001 - it is logged
-            self._fail_unexpectedly(exc)
+            self.fail_unexpectedly(exc)
 
     def _go_on(self, step: Step, now_s: float) -> None:
         if isinstance(step, RpcError):
-            if self._running:  # the other try of a hedged call may still succeed
+            if self.running:  # the other try of a hedged call may still succeed
                 return
             if (on_end := self._claim()) is not None:
                 self._cancel_tries()
-                on_end(None, self.attempts.fail(step, now_s))
+                on_end(None, self.tries().fail(step, now_s))
         elif isinstance(step, Wait):
             self._retry_at(step.event, step.until_s, partial(self._after_wait, step))
         elif isinstance(step, Retry) and step.delay_s:
             # The loop may stop with the client, and its timers with it.
-            closed = self.attempts.options.router.client_closed
+            closed = self.options.router.client_closed
             self._retry_at(closed, now_s + step.delay_s, self._retry)
         else:
             self._retry()
 
     def _after_wait(self, wait: Wait) -> None:
-        self._go_on(self.attempts.after_wait(wait), monotonic_s())
+        self._go_on(self.tries().after_wait(wait), monotonic_s())
 
     def _retry(self) -> None:
         try:
-            if self._on_end:
+            if self.unclaimed:
                 self._try(monotonic_s())
         except Exception as exc:  # noqa: BLE001 - it is logged
-            self._fail_unexpectedly(exc)
+            self.fail_unexpectedly(exc)
 
     def _plan_hedge(self) -> None:
-        options = self.attempts.options
-        started_s = self.attempts.started_s
+        options = self.options
+        started_s = self.started_s
         options.router.count_hedged(started_s)
         weak_hedge = weakref.WeakMethod(self._hedge)  # the timer must not keep an answered request
 
@@ -288,23 +331,23 @@ class LoopDriver:
         self._loop.post(partial(self._loop.call_at, at_s, hedge_if_alive))
 
     def _hedge(self) -> None:
-        if self._on_end and self._running and self.attempts.may_hedge(monotonic_s()):
+        if self.unclaimed and self.running and self.tries().may_hedge(monotonic_s()):
             self._retry()
 
     def _retry_at(self, event: threading.Event, until_s: float, late: Callable[[], object]) -> None:
         """Try again once an event of the router is set; call `late` if `until_s` comes first."""
-        pause = _Pause(self.attempts.options.router, self._loop)
-        self._pauses = (pause, *(each for each in self._pauses if each.lasts))
+        pause = _Pause(self.options.router, self._loop)
+        self.pauses = (pause, *(each for each in self.pauses if each.lasts))
         pause.begin(event, self._retry, until_s, late)
-        if not self._on_end:  # `cancel` may have come before there was this pause
+        if not self.unclaimed:  # `cancel` may have come before there was this pause
             pause.end()
 
     def _finish(self, reply: Reply, now_s: float) -> None:
         if (on_end := self._claim()) is None:
             return
-        if self._running or self._pauses:
+        if self.running or self.pauses:
             self._cancel_tries()
-        converts = reply.content_type and self.attempts.options.spec.convert_reply is not None
+        converts = reply.content_type and self.options.spec.convert_reply is not None
         needs_work = reply.compress_type or converts
         if needs_work and len(reply.payload) > _DECODED_ON_LOOP_BYTES:
             _decoding.run(partial(self._decode_aside, reply, now_s, on_end))
@@ -320,13 +363,14 @@ class LoopDriver:
 
     def _decoded(self, reply: Reply, now_s: float) -> tuple[Any, RpcError | None]:
         try:
-            return self.attempts.finish(reply, now_s), None
+            return self.tries().finish(reply, now_s), None
         except RpcError as error:
             return None, error.with_traceback(None)
         except Exception as exc:  # noqa: BLE001 - it is logged
             return None, self._unexpected(exc)
 
-    def _fail_unexpectedly(self, exc: Exception) -> None:
+    def fail_unexpectedly(self, exc: Exception) -> None:
+        """End the call after an exception that is no `RpcError`."""
         error = self._unexpected(exc)
         if (on_end := self._claim()) is not None:
             self._cancel_tries()
@@ -334,21 +378,21 @@ class LoopDriver:
 
     def _unexpected(self, exc: Exception) -> RpcError:
         """Log an exception that is no `RpcError`, such as one of a program's own balancer."""
-        label = self.attempts.options.spec.label
+        label = self.options.spec.label
         log.error("call failed in the client method=%s", label, exc_info=exc)
         text = f"failed in the client: {type(exc).__name__}: {exc}"
-        return self.attempts.fail(RpcError(StatusCode.INTERNAL, text), monotonic_s())
+        return self.tries().fail(RpcError(StatusCode.INTERNAL, text), monotonic_s())
 
     def _claim(self) -> OnEnd | None:
         try:
-            return self._on_end.pop()
+            return self.unclaimed.pop()
         except IndexError:
             return None
 
     def _cancel_tries(self) -> None:
-        for call, connection in list(self._running.items()):
+        for call, connection in list(self.running.items()):
             connection.cancel(call)
-        for pause in self._pauses:
+        for pause in self.pauses:
             pause.end()
 
 

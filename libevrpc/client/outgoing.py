@@ -71,14 +71,15 @@ async def run_async(
 ) -> Any:
     """Make a call in this task, and return its response."""
     chain = options.settings.chain
+    waits = not chain.never_waits
     while True:
         try:
-            if await chain.enter_async(call):
+            if await chain.enter_async(call) if waits else chain.enter(call):
                 call.response = await action(options, _prepare(options, call))
         except BaseException as exc:  # noqa: BLE001 - raised again, unless it is caught there
-            again = await chain.leave_async(call, exc)
+            again = await chain.leave_async(call, exc) if waits else chain.leave(call, exc)
         else:
-            again = await chain.leave_async(call, None)
+            again = await chain.leave_async(call, None) if waits else chain.leave(call, None)
         if not again:
             return call.response
 

@@ -335,6 +335,11 @@ class ServerSettings(Settings):
         " flight. 0 means no limit",
         0.0,
     )
+    asyncio_reads: bool = rules.setting(
+        False,
+        "let the asyncio loop of async handlers read the connections while it is busy with calls,"
+        " which saves CPU time. A blocked asyncio loop then delays other calls by up to 20 ms",
+    )
 
     def _check_together(self) -> None:
         require(bool(self.listen), "listen: at least one address", "listen")

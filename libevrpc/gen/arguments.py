@@ -110,6 +110,8 @@ class ServerArguments(TypedDict, total=False):
     """Time within which a gRPC client must answer a ping, or its calls are cancelled. With it, a client that sends nothing for `ping_interval_s` is pinged too. 0 means no limit."""
     connection_age_grace_s: float | None
     """Time after `connection_age_max_s` at which a connection is closed, even with calls in flight. 0 means no limit."""
+    asyncio_reads: bool | None
+    """Let the asyncio loop of async handlers read the connections while it is busy with calls, which saves CPU time. A blocked asyncio loop then delays other calls by up to 20 ms."""
 
 
 class ClientArguments(TypedDict, total=False):

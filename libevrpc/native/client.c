@@ -212,6 +212,31 @@ static PyObject *run(Reader *self, PyObject *const *arguments, Py_ssize_t count)
   return result_of(Py_None);
 }
 
+static bool is_watched_by(Reader *self, PyObject *loop) {
+  PyObject *fd = PyLong_FromLong(self->fd);
+  PyObject *readers = GET(loop, readers);
+  bool is_watched = !PyErr_Occurred() && PyDict_GetItemWithError(readers, fd) == SELF;
+  Py_XDECREF(fd);
+  return is_watched;
+}
+
+static PyObject *start_reading(Reader *self, PyObject *const *arguments, Py_ssize_t count) {
+  if (!takes(count, 2, 2)) return NULL;
+  PyObject *call = arguments[0];
+  bool started = DO(start, self->pending, call, arguments[1]);
+  if (started && (GET(call, loop) == Py_None || !is_watched_by(self, GET(call, loop)))) DO(read_for, SELF, call);
+  if (PyErr_Occurred()) FINALLY(DO(forget, self->pending, call); DO(abandon, self->owner, call));
+  return BOOL_RESULT(started);
+}
+
+static PyObject *on_readable(Reader *self, PyObject *loop) {
+  if (!DO(acquire, self->lock, Py_False)) return CALL(pause_watcher, SELF, loop);
+  read_once(self);
+  if (PyErr_Occurred()) FINALLY(DO(end_after_interrupt, SELF); release(self));
+  else release(self);
+  return result_of(Py_None);
+}
+
 static PyObject *take_method(Reader *self, PyObject *data) {
   take(self, data);
   return result_of(Py_None);
@@ -237,6 +262,7 @@ static PyMemberDef Reader_members[] = {
 static PyMethodDef Reader_methods[] = {
     METHOD(run, run, METH_FASTCALL),         METHOD(read_until_done, read_until_done, METH_O),
     METHOD(take, take_method, METH_O),       METHOD(read, read_method, METH_NOARGS),
+    METHOD(start, start_reading, METH_FASTCALL), METHOD(on_readable, on_readable, METH_O),
     METHOD(release, release_method, METH_NOARGS), {0},
 };
 DEFINE_TYPE(ReaderCore, Reader, init_reader);

@@ -1,6 +1,6 @@
-/* RouterCore of client/router.py, `run_blocking` of drivers.py, `StubMethod.__call__` of stubs.py.
+/* RouterCore of client/router.py, the two drivers of drivers.py, `StubMethod.__call__` of stubs.py.
  *
- * The two functions make a first try that succeeds. They leave all else to their references, which
+ * The functions make a first try that succeeds. They leave all else to their references, which
  * alone decide about errors and further tries.
  */
 #include "native.h"
@@ -48,7 +48,7 @@ static PyMemberDef Router_members[] = {
 static PyMethodDef Router_methods[] = {METHOD(pick, pick, METH_FASTCALL), METHOD(succeeded, succeeded, METH_FASTCALL), {0}};
 DEFINE_TYPE(RouterCore, Router, NULL);
 
-/* -- the blocking driver --------------------------------------------------------------------- */
+/* -- a first try ----------------------------------------------------------------------------- */
 
 /* Clear an exception that the reference will meet again; return false for one such as Ctrl-C. */
 static bool forgiven(void) {
@@ -80,8 +80,31 @@ static PyObject *request_of(PyObject *options, PyObject *payload, PyObject *call
   return frame;
 }
 
-/* Make a try on the endpoint that was picked; return its call once that is done. */
-static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, PyObject *started) {
+/* Return the endpoint and the channel of a first try; NULL without an exception if there is none. */
+static PyObject *pick_first(PyObject *options, PyObject *started) {
+  PyObject *refusal = CONSTANT("errors", RpcError);
+  PyObject *untried = PyTuple_New(0);
+  PyObject *picked = CALL(pick, GET(options, router), GET(options, key), untried, started);
+  if (!picked && PyErr_ExceptionMatches(refusal)) PyErr_Clear();
+  if (picked == Py_None) Py_CLEAR(picked);
+  Py_XDECREF(untried);
+  return picked;
+}
+
+/* As `LoopDriver._try`, from the request on. */
+static void start_on_loop(PyObject *driver, PyObject *connection, PyObject *call, PyObject *frame) {
+  PyObject *retries_max = ATTRIBUTE(GET(GET(driver, options), router), retries_max);
+  if (retries_max && !integer(retries_max)) SET(call, pinned, Py_True);
+  Py_XDECREF(retries_max);
+  PUT(call, on_done, ATTRIBUTE(driver, on_done));
+  SET(call, loop, GET(driver, own_loop));
+  if (PyErr_Occurred() || PyDict_SetItem(GET(driver, running), call, connection)) return;
+  DO(start, connection, call, frame);
+  if (!PyErr_Occurred() && !PyList_Size(GET(driver, unclaimed))) DO(cancel, connection, call);
+}
+
+/* Make a try on the endpoint that was picked, and return its call. Without a driver, it is done then. */
+static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, PyObject *started, PyObject *driver) {
   PyObject *endpoint = PyTuple_GetItem(picked, 0);
   PyObject *channel = PyTuple_GetItem(picked, 1);
   PyObject *connection = channel ? connection_of(channel) : NULL;
@@ -93,8 +116,8 @@ static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, 
   SET(call, on_headers, GET(options, on_headers));
   SET(call, dialled, IS(connection, open) ? Py_False : Py_True);
   PyObject *frame = request_of(options, payload, call);
-  PyObject *run = GET(connection, run);
-  if (frame) drop(call_function(run, call, frame));
+  if (frame && driver) start_on_loop(driver, connection, call, frame);
+  else if (frame) drop(call_function(GET(connection, run), call, frame));
   if (!frame || PyErr_Occurred()) {
     if (endpoint) FINALLY(DO(released, GET(options, router), endpoint, started));
     Py_CLEAR(call);
@@ -104,7 +127,7 @@ static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, 
   return call;
 }
 
-/* As `Attempts.after` and `finish`; NULL without an exception unless the reply is a plain result. */
+/* As `Attempts.after` and the decoding of `finish`; NULL without an exception unless the reply is a plain result. */
 static PyObject *response_of(PyObject *options, PyObject *call) {
   PyObject *reply = GET(call, reply);
   PyObject *spec = GET(options, spec);
@@ -115,7 +138,6 @@ static PyObject *response_of(PyObject *options, PyObject *call) {
   if (needs_conversion || GET(reply, compress_type) != zero) return NULL;
   double now_s = monotonic_s();
   PyObject *endpoint = GET(call, endpoint);
-  PyObject *controller = GET(options, controller);
   PyObject *parse = GET(spec, from_string) == Py_None ? GET(spec, parse) : GET(spec, from_string);
   PyObject *response = call_function(parse, GET(reply, payload), NULL);
   if (!response) {
@@ -125,13 +147,22 @@ static PyObject *response_of(PyObject *options, PyObject *call) {
   PyObject *now = PyFloat_FromDouble(now_s);
   PyObject *waited = PyFloat_FromDouble(now_s - number(GET(call, started_s)));
   DO(succeeded, router, endpoint, now, IS(call, dialled) ? zero : waited, GET(spec, label), waited);
-  if (controller != Py_None) DO(note_end, controller, reply, endpoint, zero, waited);
-  else if (IS(GET(options, settings), intercepted) && !PyErr_Occurred())
-    PUT(options, end, PyTuple_Pack(4, reply, endpoint, zero, waited));
   Py_XDECREF(now);
   Py_XDECREF(waited);
   if (PyErr_Occurred()) Py_CLEAR(response);
   return response;
+}
+
+/* As the rest of `Attempts.finish`. */
+static void note_end(PyObject *options, PyObject *call) {
+  PyObject *controller = GET(options, controller);
+  if (controller == Py_None && !IS(GET(options, settings), intercepted)) return;
+  PyObject *waited = PyFloat_FromDouble(monotonic_s() - number(GET(call, started_s)));
+  PyObject *reply = GET(call, reply);
+  PyObject *endpoint = GET(call, endpoint);
+  if (controller != Py_None) DO(note_end, controller, reply, endpoint, zero, waited);
+  else if (!PyErr_Occurred()) PUT(options, end, PyTuple_Pack(4, reply, endpoint, zero, waited));
+  Py_XDECREF(waited);
 }
 
 /* The options have one flag; the other two conditions can change from call to call. */
@@ -141,29 +172,88 @@ static bool needs_reference(PyObject *options, PyObject *payload) {
   return !PyBytes_CheckExact(payload) || PyBytes_GET_SIZE(payload) > bytes_max;
 }
 
+/* -- the blocking driver --------------------------------------------------------------------- */
+
 PyObject *run_blocking(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
   if (count != 2 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
   PyObject *options = arguments[0];
   PyObject *payload = arguments[1];
   if (needs_reference(options, payload))
     return PyErr_Occurred() ? NULL : PyObject_Vectorcall(reference, arguments, count, keywords);
-  PyObject *refusal = CONSTANT("errors", RpcError);
   PyObject *started = PyFloat_FromDouble(monotonic_s());
-  PyObject *untried = PyTuple_New(0);
-  PyObject *picked = CALL(pick, GET(options, router), GET(options, key), untried, started);
-  if (!picked && PyErr_ExceptionMatches(refusal)) PyErr_Clear();
-  PyObject *call = picked && picked != Py_None ? try_on(picked, options, payload, started) : NULL;
+  PyObject *picked = pick_first(options, started);
+  PyObject *call = picked ? try_on(picked, options, payload, started, NULL) : NULL;
   PyObject *response = call ? response_of(options, call) : NULL;
+  if (response) note_end(options, call);
+  if (PyErr_Occurred()) Py_CLEAR(response);
   if (!response && !PyErr_Occurred())
     response = PyObject_Vectorcall(reference, (PyObject *[]){options, payload, call}, call ? 3 : 2, NULL);
   Py_XDECREF(started);
-  Py_XDECREF(untried);
   Py_XDECREF(picked);
   Py_XDECREF(call);
   return response;
 }
 
 /* -- the loop driver ------------------------------------------------------------------------- */
+
+PyObject *init_driver(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count != 5 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyObject *driver = arguments[0];
+  PyObject *unclaimed = PyList_New(1);
+  if (unclaimed) PyList_SET_ITEM(unclaimed, 0, Py_NewRef(arguments[4]));
+  PUT(driver, unclaimed, unclaimed);
+  SET(driver, options, arguments[1]);
+  SET(driver, payload, arguments[2]);
+  SET(driver, own_loop, arguments[3]);
+  PUT(driver, started_s, PyFloat_FromDouble(monotonic_s()));
+  SET(driver, attempts, Py_None);
+  PUT(driver, running, PyDict_New());
+  PUT(driver, pauses, PyTuple_New(0));
+  return result_of(Py_None);
+}
+
+PyObject *start_driver(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count != 1 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyObject *driver = arguments[0];
+  PyObject *options = GET(driver, options); /* these three slots never change */
+  PyObject *payload = GET(driver, payload);
+  PyObject *started = GET(driver, started_s);
+  bool is_plain = GET(driver, attempts) == Py_None && !needs_reference(options, payload);
+  PyObject *picked = is_plain ? pick_first(options, started) : NULL;
+  PyObject *call = picked ? try_on(picked, options, payload, started, driver) : NULL;
+  bool is_over = call || PyErr_Occurred();
+  Py_XDECREF(picked);
+  Py_XDECREF(call);
+  return is_over ? result_of(Py_None) : PyObject_Vectorcall(reference, arguments, count, keywords);
+}
+
+/* As `LoopDriver._finish`. */
+static void end_with(PyObject *driver, PyObject *call, PyObject *response) {
+  PyObject *unclaimed = GET(driver, unclaimed);
+  if (PyErr_Occurred() || PyList_Size(unclaimed) <= 0) return;
+  PyObject *on_end = CALL(pop, unclaimed); /* no other thread has run since the check */
+  note_end(GET(driver, options), call);
+  drop(call_function(on_end, response, Py_None));
+  Py_XDECREF(on_end);
+}
+
+PyObject *end_first_try(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count != 2 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyObject *driver = arguments[0];
+  PyObject *call = arguments[1];
+  bool is_awaited = GET(driver, attempts) == Py_None && PyObject_Size(GET(driver, unclaimed)) > 0;
+  PyObject *response = is_awaited ? response_of(GET(driver, options), call) : NULL;
+  if (!response && !PyErr_Occurred()) return PyObject_Vectorcall(reference, arguments, count, keywords);
+  FINALLY(drop(pop(GET(driver, running), call)));
+  if (response) end_with(driver, call, response);
+  Py_XDECREF(response);
+  if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_Exception)) {
+    PyObject *error = take_exception();
+    DO(fail_unexpectedly, driver, error);
+    Py_DECREF(error);
+  }
+  return result_of(Py_None);
+}
 
 PyObject *new_client_call(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
   if (count != 4 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
@@ -184,12 +274,17 @@ PyObject *copy_defaults(PyObject *reference, PyObject *const *arguments, size_t 
   return exact || PyErr_Occurred() ? copy_of(arguments[0]) : PyObject_Vectorcall(reference, arguments, count, keywords);
 }
 
-PyObject *check_metadata(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
-  bool is_text = count && PyDict_CheckExact(arguments[0]);
+static bool is_text_dict(PyObject *metadata) {
+  bool is_text = PyDict_CheckExact(metadata);
   PyObject *key, *value;
-  for (Py_ssize_t position = 0; is_text && PyDict_Next(arguments[0], &position, &key, &value);)
+  for (Py_ssize_t position = 0; is_text && PyDict_Next(metadata, &position, &key, &value);)
     is_text = PyUnicode_Check(key) && PyUnicode_Check(value);
-  return is_text ? Py_NewRef(Py_None) : PyObject_Vectorcall(reference, arguments, count, keywords);
+  return is_text;
+}
+
+PyObject *check_metadata(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count && is_text_dict(arguments[0])) Py_RETURN_NONE;
+  return PyObject_Vectorcall(reference, arguments, count, keywords);
 }
 
 /* -- a stub's method ------------------------------------------------------------------------- */
@@ -203,22 +298,41 @@ static bool may_run_a_loop(void) {
   return found;
 }
 
-/* Return the defaults that `ClientBase.call_options` would return, if it has them. */
+/* Return the defaults of a method if they are known, and the call inherits nothing from a handler. */
 static PyObject *default_options(PyObject *client, PyObject *spec) {
   PyObject *variable = CONSTANT("call.scope", SCOPE);
   PyObject *scope;
-  if (may_run_a_loop() || PyContextVar_Get(variable, NULL, &scope)) return NULL;
+  if (PyErr_Occurred() || PyContextVar_Get(variable, NULL, &scope)) return NULL;
   Py_DECREF(scope);
   if (scope != Py_None) return NULL;
   PyObject *kept = ATTRIBUTE(client, default_options);
   PyObject *timeout = ATTRIBUTE(client, timeout_s);
   PyObject *options = timeout ? PyDict_GetItemWithError(kept, spec) : NULL;
   bool is_current = options && PyFloat_CheckExact(timeout) && number(GET(options, timeout_s)) == number(timeout);
-  bool is_shared = is_current && !IS(GET(options, settings), intercepted);
-  options = is_shared ? Py_NewRef(options) : NULL;
+  options = is_current ? Py_NewRef(options) : NULL;
   Py_XDECREF(kept);
   Py_XDECREF(timeout);
   return options;
+}
+
+static bool carries_metadata(PyObject *spec) {
+  PyObject *features = GET(spec, features);
+  return drop(ATTRIBUTE(features, metadata));
+}
+
+/* `ClientBase.call_options` for a call that does not wait, and has no option but valid metadata. */
+PyObject *find_options(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  bool is_plain = !keywords && (count == 6 || (count == 9 && arguments[6] == Py_False));
+  for (size_t index = 2; is_plain && index < 6; index++) is_plain = arguments[index] == Py_None;
+  PyObject *metadata = is_plain && count == 9 ? arguments[7] : Py_None;
+  if (metadata != Py_None) is_plain = is_text_dict(metadata) && carries_metadata(arguments[1]);
+  PyObject *options = is_plain ? default_options(arguments[0], arguments[1]) : NULL;
+  if (options && (metadata != Py_None || IS(GET(options, settings), intercepted))) {
+    Py_SETREF(options, copy_of(options));
+    if (options && metadata != Py_None) PUT(options, metadata, PyDict_Copy(metadata));
+    if (PyErr_Occurred()) Py_CLEAR(options);
+  }
+  return options || PyErr_Occurred() ? options : PyObject_Vectorcall(reference, arguments, count, keywords);
 }
 
 PyObject *call_stub_method(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
@@ -229,8 +343,9 @@ PyObject *call_stub_method(PyObject *reference, PyObject *const *arguments, size
     PyObject *method = arguments[0];
     PyObject *request = arguments[1];
     PyObject *spec = GET(method, spec);
-    if ((PyObject *)Py_TYPE(request) == GET(spec, request_class)) options = default_options(GET(method, client), spec);
-    if (options) payload = CALL(SerializeToString, request);
+    bool is_plain = (PyObject *)Py_TYPE(request) == GET(spec, request_class) && !may_run_a_loop();
+    if (is_plain) options = default_options(GET(method, client), spec);
+    if (options && !IS(GET(options, settings), intercepted)) payload = CALL(SerializeToString, request);
   }
   if (payload) response = call_function(CONSTANT("client.drivers", run_blocking), options, payload);
   else if (forgiven()) response = PyObject_Vectorcall(reference, arguments, count, keywords);

@@ -6,12 +6,15 @@
 PyObject *zero;
 
 bool find_slot(PyObject *object, Site *site) {
+  PyObject *type = (PyObject *)Py_TYPE(object);
+  if (type == site->earlier) return true; /* a class and its subclass may take turns */
   if (PyErr_Occurred()) return false;
-  PyObject *type = (PyObject *)Py_TYPE(object), *found = PyObject_GetAttrString(type, site->text);
+  PyObject *found = PyObject_GetAttrString(type, site->text);
   PyMemberDef *member =
       found && Py_IS_TYPE(found, &PyMemberDescr_Type) ? ((PyMemberDescrObject *)found)->d_member : NULL;
   bool is_slot = member && member->type == T_OBJECT_EX && PyObject_TypeCheck(object, PyDescr_TYPE(found));
   if (is_slot) {
+    Py_XSETREF(site->earlier, site->offset == member->offset ? Py_XNewRef(site->found) : NULL);
     site->offset = member->offset;
     ASSIGN(site->found, type);
   } else if (found) {
@@ -186,19 +189,44 @@ static PyTypeObject FunctionType = {
     .tp_descr_get = bind,
 };
 
+static const struct {
+  const char *name;
+  Shortcut *shortcut;
+} shortcuts[] = {
+    {"allocate", allocate},
+    {"AsyncioHandover.turn", turn_on_asyncio},
+    {"AsyncioLoop.on_loop", is_on_loop},
+    {"AsyncioLoop.read_ready", read_ready},
+    {"bridge_of", find_bridge},
+    {"Call.__init__", init_call},
+    {"CallOptions.copy_defaults", copy_defaults},
+    {"Chain.enter", enter_chain},
+    {"Chain.leave", leave_chain},
+    {"check_metadata", check_metadata},
+    {"ClientBase.call_options", find_options},
+    {"CoroutineRunner.after_first_steps", after_first_steps},
+    {"CoroutineRunner.start_tasks", start_tasks},
+    {"Http2Engine.cut", cut_http2},
+    {"Http2Sender.send_header_block", send_header_block},
+    {"LoopDriver.__init__", init_driver},
+    {"LoopDriver.on_done", end_first_try},
+    {"LoopDriver.start", start_driver},
+    {"malformation", find_malformation},
+    {"new_client_call", new_client_call},
+    {"run_blocking", run_blocking},
+    {"settle_future", settle_future},
+    {"StubMethod.__call__", call_stub_method},
+    {"TlsSocket.recv", receive_by_tls},
+    {"TlsSocket.send", send_by_tls},
+};
+
 static PyObject *accelerate(PyObject *Py_UNUSED(module), PyObject *arguments) {
   const char *name;
   PyObject *reference;
   if (!PyArg_ParseTuple(arguments, "sO", &name, &reference)) return NULL;
   Shortcut *shortcut = NULL;
-  if (!strcmp(name, "allocate")) shortcut = allocate;
-  if (!strcmp(name, "run_blocking")) shortcut = run_blocking;
-  if (!strcmp(name, "new_client_call")) shortcut = new_client_call;
-  if (!strcmp(name, "StubMethod.__call__")) shortcut = call_stub_method;
-  if (!strcmp(name, "CallOptions.copy_defaults")) shortcut = copy_defaults;
-  if (!strcmp(name, "check_metadata")) shortcut = check_metadata;
-  if (!strcmp(name, "TlsSocket.send")) shortcut = send_by_tls;
-  if (!strcmp(name, "TlsSocket.recv")) shortcut = receive_by_tls;
+  for (size_t index = 0; index < Py_ARRAY_LENGTH(shortcuts); index++)
+    if (!strcmp(name, shortcuts[index].name)) shortcut = shortcuts[index].shortcut;
   if (!shortcut) return PyErr_Format(PyExc_LookupError, "%s is not written in C", name);
   Function *made = (Function *)FunctionType.tp_alloc(&FunctionType, 0);
   if (!made) return NULL;
@@ -215,7 +243,8 @@ static PyMethodDef functions[] = {METHOD(accelerate, accelerate, METH_VARARGS),
 static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_native", .m_size = 0, .m_methods = functions};
 static PyTypeObject *types[] = {&FunctionType,    &LockType,        &PollerType,      &TransportCoreType,
                                 &FrameCutterType, &EncoderCoreType, &SessionCoreType, &TableCoreType,
-                                &CallCoreType,    &PendingCoreType, &ReaderCoreType,  &RouterCoreType};
+                                &CallCoreType,    &PendingCoreType, &ReaderCoreType,  &RouterCoreType,
+                                &DecoderCoreType};
 
 static bool is_ours(PyTypeObject *type) {
   for (size_t index = 0; index < Py_ARRAY_LENGTH(types); index++)

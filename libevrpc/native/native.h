@@ -22,6 +22,7 @@
 typedef struct {
   const char *text;
   PyObject *found; /* the interned name, the constant, or the type that has the slot */
+  PyObject *earlier; /* another type that has the slot at the same offset */
   Py_ssize_t offset;
   unsigned version;    /* tp_version_tag of the type at the last call; it changes with any method */
   PyMethodDef *method; /* of that type, if it is one of ours */
@@ -177,9 +178,11 @@ void unlock(Lock *lock);
 /* Takes the place of a Python function, which is the `reference`. */
 typedef PyObject *Shortcut(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords);
 Shortcut run_blocking, new_client_call, call_stub_method, copy_defaults, check_metadata, send_by_tls, receive_by_tls;
-Shortcut allocate;
+Shortcut allocate, init_driver, start_driver, end_first_try, find_options, init_call, enter_chain, leave_chain;
+Shortcut read_ready, is_on_loop, find_bridge, settle_future, cut_http2, send_header_block, find_malformation;
+Shortcut turn_on_asyncio, start_tasks, after_first_steps;
 
 extern PyTypeObject LockType, PollerType, TransportCoreType, FrameCutterType, EncoderCoreType, SessionCoreType,
-    TableCoreType, CallCoreType, PendingCoreType, ReaderCoreType, RouterCoreType;
+    TableCoreType, CallCoreType, PendingCoreType, ReaderCoreType, RouterCoreType, DecoderCoreType;
 
 #pragma GCC visibility pop

@@ -20,7 +20,7 @@ typedef struct {
 
 typedef struct {
   PyObject_HEAD
-  PyObject *owner, *request, *entry, *scope, *controller, *number;
+  PyObject *owner, *request, *entry, *scope, *controller, *number, *encoded_reply, *on_cancel;
   END_OF_OBJECTS;
   double arrived_s, deadline_s, started_s, returned_s;
   char needs_recording;
@@ -270,43 +270,72 @@ static bool has_attributes(PyObject *object) {
   return has;
 }
 
-static bool run_in_context(Call *self, Table *table) {
-  PyObject *request = self->request;
-  PyObject *entry = self->entry;
-  PyObject *variable = CONSTANT("call.scope", SCOPE);
+static bool begin_run(Call *self) {
+  Table *table = checked(self->owner, &TableCoreType);
   self->started_s = monotonic_s();
-  if (PyErr_Occurred() || PyDict_Contains(table->in_flight, self->number) <= 0) return false;
+  return table && !PyErr_Occurred() && PyDict_Contains(table->in_flight, self->number) > 0;
+}
+
+static PyObject *begin_run_method(Call *self, PyObject *Py_UNUSED(none)) { return BOOL_RESULT(begin_run(self)); }
+
+static PyObject *prepare_handler(Call *self, PyObject *Py_UNUSED(none)) {
+  PyObject *variable = CONSTANT("call.scope", SCOPE);
+  PyObject *request = self->request;
+  if (PyErr_Occurred()) return NULL;
   drop(PyContextVar_Set(variable, self->scope));
-  bool allows_shortcuts = IS(request, allows_shortcuts);
-  bool finished;
-  PyObject *content_type = Py_NewRef(GET(GET(request, head), content_type));
-  PyObject *arguments;
-  if (allows_shortcuts) arguments = call_function(GET(entry, decode), GET(request, payload), content_type);
-  else arguments = CALL(decode, SELF);
-  PyObject *around = GET(entry, around);
+  if (!IS(request, allows_shortcuts)) return CALL(decode, SELF);
+  return call_function(GET(self->entry, decode), GET(request, payload), GET(GET(request, head), content_type));
+}
+
+static PyObject *encode(Call *self, PyObject *result) {
+  return call_function(GET(self->entry, encode), result, GET(GET(self->request, head), content_type));
+}
+
+static PyObject *encode_body(Call *self, PyObject *result) {
+  Table *table = checked(self->owner, &TableCoreType);
+  PyObject *body = encode(self, result);
+  if (body && !(PyBytes_CheckExact(body) && PyBytes_GET_SIZE(body) <= table->fitting_reply_bytes))
+    Py_SETREF(body, CALL(within_limit, SELF, body));
+  return body;
+}
+
+static bool end_run(Call *self, PyObject *result) {
+  Table *table = checked(self->owner, &TableCoreType);
+  if (!table) return false;
+  if (!IS(self->request, allows_shortcuts) || (self->controller != Py_None && has_attributes(self->controller)))
+    return DO(finish_run, SELF, result, Py_None);
+  note_return(self);
+  PyObject *outcome = self->encoded_reply == Py_None ? encode(self, result) : Py_NewRef(self->encoded_reply);
+  ASSIGN(self->encoded_reply, Py_None);
+  if (!outcome) {
+    PyObject *error = take_exception();
+    outcome = CALL(error_of, SELF, error, Py_None, Py_True);
+    Py_DECREF(error);
+  }
+  bool finished = outcome && finish(table, self, outcome);
+  Py_XDECREF(outcome);
+  return finished;
+}
+
+static PyObject *end_run_method(Call *self, PyObject *result) { return BOOL_RESULT(end_run(self, result)); }
+
+static bool run_in_context(Call *self) {
+  if (!begin_run(self)) return false;
+  PyObject *arguments = prepare_handler(self, NULL);
+  PyObject *around = GET(self->entry, around);
   PyObject *result = NULL;
+  bool finished;
   if (arguments && around == Py_None) result = invoke(self, arguments);
   else if (arguments) result = call_function(around, SELF, arguments);
   Py_XDECREF(arguments);
-  if (!result) {
+  if (result) {
+    finished = end_run(self, result);
+    Py_DECREF(result);
+  } else {
     PyObject *error = take_exception();
     finished = DO(finish_run, SELF, Py_None, error);
     Py_DECREF(error);
-  } else if (!allows_shortcuts || (self->controller != Py_None && has_attributes(self->controller))) {
-    finished = DO(finish_run, SELF, result, Py_None);
-  } else {
-    note_return(self);
-    PyObject *outcome = call_function(GET(entry, encode), result, content_type);
-    if (!outcome) {
-      PyObject *error = take_exception();
-      outcome = CALL(error_of, SELF, error, Py_None, Py_True);
-      Py_DECREF(error);
-    }
-    finished = outcome && finish(table, self, outcome);
-    Py_XDECREF(outcome);
   }
-  Py_XDECREF(result);
-  Py_DECREF(content_type);
   return finished;
 }
 
@@ -315,7 +344,7 @@ static PyObject *run(Call *self, PyObject *Py_UNUSED(none)) {
   if (table && table->postponed != Py_None && DO(postpone, self->owner, SELF)) return result_of(Py_None);
   PyObject *context = table && !PyErr_Occurred() ? PyContext_Copy(table->context) : NULL;
   if (context && !PyContext_Enter(context)) {
-    bool finished = run_in_context(self, table);
+    bool finished = run_in_context(self);
     if (!PyContext_Exit(context) && !finished) DO(after_run, SELF, context);
   }
   Py_XDECREF(context);
@@ -335,6 +364,8 @@ static PyMemberDef Call_members[] = {
     FIXED(Call, scope),
     FIXED(Call, number),
     OBJECT(Call, controller),
+    OBJECT(Call, encoded_reply),
+    OBJECT(Call, on_cancel),
     VALUE(Call, T_DOUBLE, arrived_s),
     VALUE(Call, T_DOUBLE, deadline_s),
     VALUE(Call, T_DOUBLE, started_s),
@@ -344,7 +375,11 @@ static PyMemberDef Call_members[] = {
 };
 static PyMethodDef Call_methods[] = {
     METHOD(run, run, METH_NOARGS),
+    METHOD(begin_run, begin_run_method, METH_NOARGS),
+    METHOD(prepare_handler, prepare_handler, METH_NOARGS),
     METHOD(invoke, invoke, METH_O),
+    METHOD(encode_body, encode_body, METH_O),
+    METHOD(end_run, end_run_method, METH_O),
     METHOD(note_return, note_return_method, METH_NOARGS),
     {0},
 };

@@ -38,7 +38,7 @@ PyObject *send_by_tls(PyObject *reference, PyObject *const *arguments, size_t co
   bool is_free = order && GET(sock, owed) == zero && !PyObject_Size(GET(sock, records));
   Lock *lock = is_free ? locked(GET(sock, tls_lock)) : NULL;
   if (lock) {
-    DO(write, GET(sock, tls), arguments[1]); /* OpenSSL writes a record whole or not at all */
+    DO(write, GET(sock, cipher), arguments[1]); /* OpenSSL writes a record whole or not at all */
     PyObject *records = CALL(read, GET(sock, outgoing));
     unlock(lock);
     if (records) result = send_records(sock, records, size);
@@ -56,7 +56,7 @@ static PyObject *decrypt_record(PyObject *sock, PyObject *record) {
   Lock *lock = locked(GET(sock, tls_lock));
   if (lock) {
     DO(write, GET(sock, incoming), record);
-    plain = CALL(read, GET(sock, tls), size);
+    plain = CALL(read, GET(sock, cipher), size);
     unlock(lock);
   }
   Py_XDECREF(size);

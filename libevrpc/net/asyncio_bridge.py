@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from libevrpc.clock import monotonic_s
+from libevrpc.native import accelerated
 
 _READY_MAX = 64
 """Sockets read at a time; the others are still readable in the next turn of the loop."""
@@ -32,17 +33,22 @@ class AsyncioLoop:
     The sockets are in an epoll set of their own, and asyncio watches only that. So any thread can
     remove a socket before it closes it, which `remove_reader` does not allow. The asyncio loop and
     the calls on it keep this object alive; with it, the set is closed.
+
+    Attributes:
+        epoll: None until `prepare`.
+        readers: the owner of each socket that is watched.
     """
 
-    __slots__ = ("__weakref__", "_epoll", "_jobs", "_readers", "_scheduled", "loop")
+    __slots__ = ("__weakref__", "_jobs", "_scheduled", "epoll", "loop", "readers")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._jobs: deque[Callable[[], object]] = deque()
         self._scheduled = False
-        self._epoll: select.epoll | None = None
-        self._readers: dict[int, Reader] = {}
+        self.epoll: select.epoll | None = None
+        self.readers: dict[int, Reader] = {}
 
+    @accelerated
     def on_loop(self) -> bool:
         """See `CallLoop`."""
         try:
@@ -71,29 +77,31 @@ class AsyncioLoop:
 
     def prepare(self) -> select.epoll:
         """Make the epoll set, after which any thread may `watch`. On the loop."""
-        if self._epoll is None:
-            self._epoll = select.epoll()
+        if self.epoll is None:
+            self.epoll = select.epoll()
             # The callback keeps a copy of the context, which must not be that of a call.
-            Context().run(self.loop.add_reader, self._epoll.fileno(), self._read)
-        return self._epoll
+            Context().run(self.loop.add_reader, self.epoll.fileno(), self.read_ready)
+        return self.epoll
 
     def watch(self, fd: int, reader: Reader) -> None:
         """Call `reader` on the loop while `fd` is readable."""
-        self._readers[fd] = reader
+        self.readers[fd] = reader
         self.prepare().register(fd, select.EPOLLIN)
 
     def unwatch(self, fd: int) -> None:
         """Stop watching `fd`, before it is closed. Any thread."""
         self.prepare().unregister(fd)
-        del self._readers[fd]
+        del self.readers[fd]
 
-    def _read(self) -> None:
-        assert self._epoll is not None
-        ready = [*self._readers]
-        if len(ready) > 1:  # else it is known which socket is readable
-            ready = [fd for fd, _ in self._epoll.poll(0.0, _READY_MAX)]
-        for fd in ready:
-            if (reader := self._readers.get(fd)) is not None:
+    @accelerated
+    def read_ready(self) -> None:
+        """Call the readers of the sockets that are readable. On the loop."""
+        readers = [*self.readers.values()]
+        if len(readers) == 1:  # it is known which socket is readable
+            readers[0].on_readable(self)
+            return
+        for fd, _ in self.prepare().poll(0.0, _READY_MAX):
+            if (reader := self.readers.get(fd)) is not None:
                 reader.on_readable(self)
 
     def _run_jobs(self) -> None:
@@ -102,34 +110,45 @@ class AsyncioLoop:
             self._jobs.popleft()()
 
 
-_loops: dict[int, weakref.ref[AsyncioLoop]] = {}
+BRIDGES: dict[int, weakref.ref[AsyncioLoop]] = {}
 """By the id of the asyncio loop."""
-os.register_at_fork(after_in_child=_loops.clear)  # an epoll set would be shared with the parent
+os.register_at_fork(after_in_child=BRIDGES.clear)  # an epoll set would be shared with the parent
 
 
 def running_loop() -> AsyncioLoop:
     """Return the loop of the running coroutine."""
-    return _bridge_of(asyncio.get_running_loop())
+    return bridge_of(asyncio.get_running_loop())
 
 
 def working_loop() -> AsyncioLoop:
     """Return the running loop, or else this thread's, as for `run_until_complete(stub.Get())`."""
-    return _bridge_of(asyncio.get_event_loop())
+    return bridge_of(asyncio.get_event_loop())
 
 
-def _bridge_of(loop: asyncio.AbstractEventLoop) -> AsyncioLoop:
+@accelerated
+def bridge_of(loop: asyncio.AbstractEventLoop) -> AsyncioLoop:
+    """Return the one `AsyncioLoop` of an asyncio loop."""
     key = id(loop)
-    known = _loops.get(key)
+    known = BRIDGES.get(key)
     if known is not None and (found := known()) is not None:
         return found
     made = AsyncioLoop(loop)
-    _loops[key] = weakref.ref(made, partial(_forget_loop, key))
+    BRIDGES[key] = weakref.ref(made, partial(_forget_loop, key))
     return made
 
 
 def _forget_loop(key: int, dead: weakref.ref[AsyncioLoop]) -> None:
-    if _loops.get(key) is dead:  # a newer loop may have the same id
-        del _loops[key]
+    if BRIDGES.get(key) is dead:  # a newer loop may have the same id
+        del BRIDGES[key]
+
+
+@accelerated
+def settle_future(future: asyncio.Future[tuple[Any, Any]], response: Any, error: Any) -> None:
+    """Set the outcome of a call as the result of a future. On its loop, unless that is closed."""
+    try:
+        future.set_result((response, error))
+    except (asyncio.InvalidStateError, RuntimeError):
+        return  # its task was cancelled, or the loop is closed
 
 
 class Waiter:

@@ -1,12 +1,13 @@
 """The event loop: one thread, one epoll set, one wake-up pipe, one timer heap.
 
 Other threads reach a loop by `post` alone. The methods marked "Loop thread only" must be called on
-the thread that runs the loop: its own, or a worker to which it was handed over (see `poller`).
+the thread that runs the loop: its own, or one to which it was handed over (see `poller`).
 """
 
 from __future__ import annotations
 
 import os
+import select
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -66,6 +67,7 @@ class EventLoop:
         self._jobs: deque[Callable[[], object]] = deque()
         self._closed = False
         self._stopping = False
+        self._signal_error: BaseException | None = None  # see `finish_foreign_turn`
         # From Python 3.14 on, a thread may inherit the context of the handler that starts it.
         self._thread = threading.Thread(
             target=Context().run, args=(self._run,), name=name, daemon=True
@@ -212,6 +214,35 @@ class EventLoop:
             if threading.current_thread() is not self._thread:
                 LOOP_THREADS.pop(get_ident(), None)
 
+    def finish_foreign_turn(self) -> float | None:
+        """Finish a turn for an owner that waits on `duplicate_epoll`, and has polled itself.
+
+        The owner may skip this step while the poller is not `interrupted` and no turn is due.
+
+        Returns:
+            The instant at which the next turn is due even without an event; None if the loop stops.
+
+        Raises:
+            KeyboardInterrupt, SystemExit: a signal handler has raised it within a callback.
+        """
+        poller = self.poller
+        poller.interrupted = False  # before the reasons for an interruption are read
+        hook_s = self._finish_turn()
+        if (error := self._signal_error) is not None:
+            self._signal_error = None
+            raise error
+        if self._stopping:
+            return None
+        poller.sleeping = True  # before `interrupted` is read: see `Poller.poll`
+        if poller.interrupted or self._jobs:
+            return poller.now_s
+        poller.interrupted = self._end_turn is not None  # the hook must follow each turn
+        return min(self._timers.earliest_s, poller.now_s + hook_s)
+
+    def duplicate_epoll(self) -> select.epoll:
+        """Return another descriptor of the epoll set. It is readable while a turn has work."""
+        return select.epoll.fromfd(os.dup(self._epoll.fileno()))
+
     # -- the thread ---------------------------------------------------------------------
 
     def _run(self) -> None:
@@ -284,6 +315,10 @@ class EventLoop:
             self._report(callback, exc)
 
     def _report(self, owner: object, error: BaseException) -> None:
+        runs_signal_handlers = threading.current_thread() is threading.main_thread()
+        if runs_signal_handlers and isinstance(error, KeyboardInterrupt | SystemExit):
+            self._signal_error = error
+            self.poller.interrupted = True
         log_failure(log, "loop callback failed loop=%s callback=%r", self.name, owner, error=error)
 
     def _interrupt(self) -> None:

@@ -75,6 +75,7 @@ class TlsSocket(socket.socket):
 
     Attributes:
         tls, incoming, outgoing: OpenSSL's connection and its buffers, under `tls_lock`.
+        cipher: `tls`, or the object in C to which its `read` and `write` only pass their arguments.
         order_lock: keeps the records in order, and covers the next two.
         records: that the kernel had no room for.
         owed: 1 while their last byte counts as unsent; see `send`.
@@ -83,14 +84,16 @@ class TlsSocket(socket.socket):
     """
 
     __slots__ = (
-        "__dict__", "at_record", "incoming", "order_lock", "outgoing", "owed", "plaintext",
-        "records", "tls", "tls_lock",
+        "__dict__", "at_record", "cipher", "incoming", "order_lock", "outgoing", "owed",
+        "plaintext", "records", "tls", "tls_lock",
     )  # fmt: skip
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, name: str | None) -> None:
         self.incoming = ssl.MemoryBIO()
         self.outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self.incoming, self.outgoing, name is None, name)
+        is_usual = type(self.tls) is ssl.SSLObject  # a subclass may have replaced the two methods
+        self.cipher = getattr(self.tls, "_sslobj", self.tls) if is_usual else self.tls
         super().__init__(fileno=sock.detach())
         self.setblocking(False)
         self.tls_lock = Lock()

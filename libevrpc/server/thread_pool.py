@@ -34,6 +34,7 @@ from libevrpc.server.waiting import InterruptibleEvent
 
 if TYPE_CHECKING:
     from libevrpc.net.tls import ServerTls
+    from libevrpc.server.executors.coroutines import CoroutineRunner
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +71,7 @@ class PoolThread:
     Loop thread only, except for the methods that are marked thread-safe.
 
     Args:
-        start_tasks: see `Executors`.
+        find_runner: see `Executors`.
         full_bindings: see `SessionHost`.
         processes: None unless this is one of several processes.
 
@@ -86,7 +87,7 @@ class PoolThread:
         name: str,
         settings: ServerSettings,
         workers: WorkerPool,
-        start_tasks: Callable[[list[ServerCall]], bool],
+        find_runner: Callable[[], CoroutineRunner | None],
         methods: MethodTable,
         authenticator: Authenticator | None,
         adapters: Sequence[ProtocolAdapter],
@@ -106,7 +107,12 @@ class PoolThread:
         self.on_closed: Callable[[], None] = lambda: None
         after_turn = self._check_drained if processes is None else self._check_drained_or_moves
         self._executors = Executors(
-            self.loop, workers, start_tasks, after_turn, lambda: self.calls.calls
+            self.loop,
+            workers,
+            find_runner,
+            after_turn,
+            lambda: self.calls.calls,
+            settings.asyncio_reads,
         )
         self.calls: CallHost = CallHost(
             settings, methods, policy, self.loop, self._executors, CallHistory()

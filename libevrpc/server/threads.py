@@ -94,7 +94,7 @@ class ServerThreads:
                 f"libevrpc-loop-{number}",
                 settings,
                 self._workers,
-                self._start_tasks,
+                lambda: self.runner,
                 methods,
                 self._authenticator,
                 adapters,
@@ -142,9 +142,6 @@ class ServerThreads:
             text = "an async hook needs the loop of the handlers: add its object on another thread"
             raise UsageError("the server has stopped" if self._ended else text)
         return self.runner.wait_for(awaitable, check)
-
-    def _start_tasks(self, calls: list[ServerCall]) -> bool:
-        return self.runner is not None and self.runner.submit(calls)
 
     def stop(
         self, drain_s: float, hurry: InterruptibleEvent, after_calls: Callable[[], object]

@@ -8,6 +8,7 @@
     make ladder ARGS="--bytes 1048576"      # messages of 1 MiB
     make ladder ARGS="--rungs streams"      # a gRPC stream among 500 and among 5,000 open ones
     make ladder ARGS="--rungs channels"     # a new channel for each call, beside grpcio's
+    make ladder ARGS="--rungs rust"         # gRPC beside pygrpc-native; needs h2load
     make ladder ARGS=--instructions         # by callgrind; about 20 s for each rung
     make ladder ARGS=--list
 
@@ -16,7 +17,8 @@ their own, on loopback; each reply is checked. The figures of `stream` are for o
 of open streams are for the whole life of one, with two echoes.
 
 Only the servers tune malloc for long messages. LIBEVRPC_CLIENT_KEEP_FREED_BYTES=64MiB tunes the
-client too, and LIBEVRPC_SERVER_KEEP_FREED_BYTES=0 leaves the servers untuned.
+client too, and LIBEVRPC_SERVER_KEEP_FREED_BYTES=0 leaves the servers untuned. Other settings come from
+the environment too, such as LIBEVRPC_SERVER_ASYNCIO_READS=true.
 
 Processor time is user and system time of all threads. The rungs take turns, and a ratio is the
 median of the ratios within each round. All processes share one core unless `--apart` is given.
@@ -51,6 +53,8 @@ from rungs import PROTO, RUNGS, SETS
 
 ANSWER_S = 300.0
 """Longest wait for a line of a child."""
+BARE_CLIENTS = "http", "h2load"
+"""They belong to no framework, so their cost is not shown."""
 
 
 class Child:
@@ -218,7 +222,7 @@ def report(names: list[str], rounds: list[Round], given: Any) -> None:
     print(f"| {unit} per call | rival | server | x bare | x rival | client | x bare | x rival |")
     print("| --- | --- |" + " ---: |" * 6)
     for name in names:
-        sides = ["server"] if RUNGS[name].client == "http" else ["server", "client", "both"]
+        sides = ["server"] if RUNGS[name].client in BARE_CLIENTS else ["server", "client", "both"]
         rungs[name] = {side: figures(name, side) for side in sides}
         cell = "{cost:,.0f} | {to_bare:.1f} | {to_grpcio:.2f} |"
         cells = (cell.format_map(rungs[name][side]) for side in sides[:2])

@@ -14,6 +14,7 @@ import itertools
 import json
 import os
 import socket
+import subprocess
 import sys
 import tempfile
 import time
@@ -35,7 +36,7 @@ STREAMS = (500, 5000)
 STREAMS_AT_ONCE = 50
 """So many streams open, talk or end at a time; grpcio's server refuses thousands of new ones."""
 STRETCHED = {
-    *("FAST_HANDLER_S", "SAMPLE_EVERY_S", "TAKEOVER_S"),
+    *("FAST_HANDLER_S", "SAMPLE_EVERY_S", "TAKEOVER_S", "ASYNCIO_TAKEOVER_S"),
     *("_FRESH_S", "IDLE_S", "ANSWER_S", "SLOW_SLACK_S", "LATENCY_SLACK_S"),
 }
 """Constants of libevrpc's servers and clients; see `allow_for_callgrind`."""
@@ -58,7 +59,8 @@ class Rung:
     Attributes:
         features: words, separated by blanks.
         rival: the grpcio rung that does the same work; for an array the rung with its bytes.
-        server, client: keys of `SERVERS` and `CLIENTS`. A `drop-in` is of `libevrpc.grpc`.
+        server, client: keys of `SERVERS` and `CLIENTS`. A `drop-in` is of `libevrpc.grpc`, and
+            `rust` is the server of pygrpc-native.
         streams: so many are open at once, and the cost is that of one; 0: the rung makes calls.
     """
 
@@ -152,18 +154,31 @@ NEW_CHANNELS = {
     )
     for client in ("drop-in", "grpcio")
 }
+BESIDE_RUST = {
+    f"{server}{suffix}-by-{client}": Rung(
+        f"{client} calls the server of {server}{about}",
+        f"metadata {features}",
+        f"rust{suffix}-by-{client}",
+        server,
+        client,
+    )
+    for suffix, features, about in (("", "", ""), ("-aio", "async", ", with asyncio"))
+    for client in ("grpcio", "h2load")
+    for server in ("drop-in", "rust")
+}
 TYPED = {
     "fastapi": Rung("that dataclass by FastAPI and httpx", server="fastapi", client="httpx"),
     "proxy-bytes": Rung("typed service, --bytes as bytes", "typed bytes", "proxy-bytes"),
     "proxy-array": Rung("the same as a numpy array of float32", "typed array", "proxy-bytes"),
 }
-RUNGS = FEATURES | GRPC | OPEN_STREAMS | NEW_CHANNELS | TYPED
+RUNGS = FEATURES | GRPC | OPEN_STREAMS | NEW_CHANNELS | BESIDE_RUST | TYPED
 SETS = {
     "typed": ["dataclass", "proxy", "proxy-timeout", "fastapi"],
     "features": [*FEATURES, "grpc-in", "grpc-out"],
     "grpc": [*GRPC],
     "streams": [*OPEN_STREAMS],
     "channels": [*NEW_CHANNELS],
+    "rust": [*BESIDE_RUST],
 }
 """Names for several rungs."""
 
@@ -275,7 +290,7 @@ def our_server(rung: Rung, registry: str, stack: ExitStack) -> str:
 
 
 def grpcio_server(rung: Rung, registry: str, stack: ExitStack) -> str:
-    """Start a server of grpcio, or its drop-in; return its address."""
+    """Start a server of grpcio, or a replacement; return its address."""
     import grpc
     from rung_pb2 import Text
     from rung_pb2_grpc import RungServicer, add_RungServicer_to_server
@@ -310,8 +325,10 @@ def grpcio_server(rung: Rung, registry: str, stack: ExitStack) -> str:
         port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
         return f"127.0.0.1:{port}"
 
-    api = importlib.import_module("libevrpc.grpc") if rung.server == "drop-in" else grpc
+    package = {"drop-in": "libevrpc.grpc", "rust": "pygrpc_native"}.get(rung.server, "grpc")
+    api = importlib.import_module(package)
     if "async" in rung:
+        importlib.import_module(f"{package}.aio")
         asyncio.set_event_loop(loop := uvloop.new_event_loop())
         options = [ANY_LENGTH] + [("grpc.max_concurrent_streams", 2 * rung.streams)] * bool(
             rung.streams
@@ -381,6 +398,7 @@ SERVERS = {
     "grpcio": grpcio_server,
     "drop-in": grpcio_server,
     "grpclib": grpclib_server,
+    "rust": grpcio_server,
 }
 
 
@@ -648,11 +666,29 @@ def http_client(rung: Rung, target: str, work: Work) -> Load:
     return load
 
 
+def h2load_client(rung: Rung, target: str, work: Work) -> Load:
+    """Return the load of nghttp2's h2load, which is fast enough to keep a server busy."""
+    from rung_pb2 import Text
+
+    message = Text(text=work.text).SerializeToString()
+    body = Path(f"body.{os.getpid()}")
+    body.write_bytes(b"\0" + len(message).to_bytes(4) + message)
+    command = ["h2load", f"-m{work.in_flight}", "-d", str(body), f"http://{target}/rung.Rung/Echo"]
+    command += ["-H", "content-type: application/grpc", "-H", "te: trailers"]
+
+    def load(count: int) -> None:
+        report = subprocess.check_output([*command, f"-n{count}"], text=True, timeout=TIMEOUT_S)
+        assert f"({count * body.stat().st_size}) data" in report, report
+
+    return load
+
+
 CLIENTS = {
     "ours": our_client,
     "grpcio": grpcio_client,
     "drop-in": grpcio_client,
     "grpclib": grpclib_client,
+    "h2load": h2load_client,
     "http": http_client,
     "httpx": httpx_client,
 }

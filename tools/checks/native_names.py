@@ -20,13 +20,18 @@ from typing import NamedTuple
 SOURCES = Path(__file__).resolve().parents[2] / "libevrpc/native"
 
 CLASSES: dict[str, dict[str, str]] = {
+    "asyncio.c": {
+        "future": "asyncio:Future",
+        "loop": ".net.asyncio_bridge:AsyncioLoop",
+        "reader": ".channel.shared_reader:SharedReader",
+    },
     "client.c": {
         "Pending pending": ".channel.pending:PendingCalls",
         "Reader": ".channel.shared_reader:SharedReader",
         "call": ".channel.pending:ClientCall",
         "frames": ".protocols.prpc.codec:PrpcDecoder",
         "lock": "_thread:LockType",
-        "loop": ".net.eventloop:EventLoop",
+        "loop": ".net.asyncio_bridge:AsyncioLoop",
         "owner": ".channel.connection:Connection",
         "reply": ".protocols.events:Reply",
         "transport": ".net.transport:Transport",
@@ -40,7 +45,10 @@ CLASSES: dict[str, dict[str, str]] = {
         "client": ".client.client:ClientBase",
         "connection current": ".channel.connection:Connection",
         "controller": ".client.controller:ClientController",
+        "driver": ".client.drivers:LoopDriver",
+        "unclaimed": "builtins:list",
         "encoder": ".protocols.engine:RequestEncoder",
+        "features": ".protocols.engine:Features",
         "options": ".client.options:CallOptions",
         "reply": ".protocols.events:Reply",
         "settings": ".client.options:CallSettings",
@@ -51,6 +59,18 @@ CLASSES: dict[str, dict[str, str]] = {
         "event request": ".protocols.events:Request",
         "head": ".protocols.events:Head",
         "reply": ".protocols.events:Reply",
+    },
+    "hpack.c": {"Decoder": ".protocols.http2.hpack:HeaderDecoder", "fields": "builtins:list"},
+    "http2.c": {
+        "engine": ".protocols.http2.connection:Http2Engine",
+        "pattern": "re:Pattern",
+        "stream": ".protocols.http2.sending:Http2Stream",
+    },
+    "interception.c": {
+        "arguments[0] chain": ".call.interception:Chain",
+        "call": ".call.interception:Call",
+        "method": ".client.method:MethodSpec",
+        "streams": ".protocols.events:Streams",
     },
     "poller.c": {
         "collections": "collections",
@@ -79,10 +99,20 @@ CLASSES: dict[str, dict[str, str]] = {
         "times": ".server.services.handler_times:HandlerTimes",
         "transport": ".net.transport:Transport",
     },
+    "tasks.c": {
+        "call": ".server.calls.call:ServerCall",
+        "context": "contextvars:Context",
+        "handover": ".server.executors.asyncio_handover:AsyncioHandover",
+        "loop": "asyncio:BaseEventLoop",
+        "owner": ".server.calls.table:CallTable",
+        "poller": ".net.poller:Poller",
+        "runner": ".server.executors.coroutines:CoroutineRunner",
+        "task": "asyncio:Task",
+    },
     "tls.c": {
         "incoming outgoing": "ssl:MemoryBIO",
         "sock": ".net.tls:TlsSocket",
-        "tls": "ssl:SSLObject",
+        "cipher": "ssl:SSLObject",
     },
     "transport.c": {
         "Transport": ".net.transport:Transport",

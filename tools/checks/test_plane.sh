@@ -29,7 +29,8 @@ if [ $# = 0 ]; then
   "$newest" "${pytest[@]}" -m 'live and not slow' unit_test/native \
     unit_test/{client/test_futures,call/test_async,call/test_intercepted_replies,contract/test_clients}.py
   set -- "${pytest[@]}" unit_test/native \
-    unit_test/{client/test_stress,net/test_tls,server/test_plain_requests,server/test_workers,tools/test_fuzz_wires}.py
+    unit_test/{client/test_stress,net/test_tls,server/test_plain_requests,server/test_workers}.py \
+    unit_test/{server/test_asyncio_reads,tools/test_fuzz_http2,tools/test_fuzz_wires}.py
 fi
 
 copy=$(mktemp -d)

@@ -9,6 +9,7 @@ import pytest
 
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.errors import Errno, ProtocolError
+from libevrpc.net.asyncio_bridge import AsyncioLoop
 from libevrpc.protocols.engine import Oneway
 from libevrpc.protocols.events import (
     Broken,
@@ -313,7 +314,7 @@ def test_an_interrupted_start_leaves_no_future_and_ends_the_connection(wire):
 
 def test_a_reply_that_a_blocked_asyncio_loop_has_not_read_beats_the_deadline(world, wire):
     wire.connect()
-    call = wire.start(timeout_s=0.01, loop=Mock())
+    call = wire.start(timeout_s=0.01, loop=AsyncioLoop(Mock()))
     wire.arrive(reply_to(call))
     assert not call.done
     world.advance(0.02)

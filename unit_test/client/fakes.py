@@ -90,24 +90,25 @@ class ManualLoop:
 class FakeChannel:
     """Stands in for a channel and its connection, and hands each call to the `Rig`."""
 
-    open = True
+    __slots__ = ("__dict__", "current", "next_id", "open")  # C reads only slots
+
+    starts_open = True
     ready = False
     ended = False
     retired = False
     going_away = False
-    current = None
     failure = None
 
     def __init__(self, rig, endpoint):
         self.rig = rig
         self.endpoint = endpoint
         self.ends = []
+        self.current = None
+        self.open = self.starts_open
+        self.next_id = lambda: 1
 
     def connection(self):
         return self
-
-    def next_id(self):
-        return 1
 
     def start(self, call, frame):
         self.rig.calls.append(call)

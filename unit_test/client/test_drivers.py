@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from libevrpc import RpcError, StatusCode
+from libevrpc import RpcError, StatusCode, native
 from libevrpc.client import drivers
 from libevrpc.client.drivers import send_oneway, start_future, when_over
 from libevrpc.client.future import Completion
@@ -16,7 +16,9 @@ from unit_test.client.fakes import BUSY, ONE, RAISED, SEVEN, UNSENT, FakeChannel
 @pytest.fixture
 def rig(monkeypatch, clock):
     monkeypatch.setattr(drivers, "monotonic_s", clock)
-    return Rig(clock=clock)
+    native.replace_time(clock, None)
+    yield Rig(clock=clock)
+    native.replace_time(None, None)
 
 
 def start(rig, **changes):
@@ -29,6 +31,7 @@ def start_hedged(rig):
     options = rig.new_options(hedge_after_s=0.5)
     options.idempotent = True
     options.hedged = True
+    options.choose_path()
     return start_future(options, b"[]")
 
 
@@ -171,7 +174,7 @@ def test_a_one_way_call_that_leaves_at_once_is_reported_once(rig):
 
 def test_a_one_way_call_is_retried_in_the_background(rig, monkeypatch, caplog):
     with monkeypatch.context() as patch:
-        patch.setattr(FakeChannel, "open", False)
+        patch.setattr(FakeChannel, "starts_open", False)
         send_oneway(rig.new_options(), b"[]")
     assert rig.in_flight == 1
     rig.answer(UNSENT)
@@ -179,7 +182,7 @@ def test_a_one_way_call_is_retried_in_the_background(rig, monkeypatch, caplog):
 
 
 def test_lost_one_way_calls_are_logged_once_a_second(rig, monkeypatch, caplog):
-    monkeypatch.setattr(FakeChannel, "open", False)
+    monkeypatch.setattr(FakeChannel, "starts_open", False)
     rig = Rig((ONE,), retries_max=0, clock=rig.clock)
     for _ in range(3):
         send_oneway(rig.new_options(), b"[]")

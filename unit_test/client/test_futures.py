@@ -13,6 +13,7 @@ import pytest
 
 from libevrpc import CallFuture, RpcClient, RpcError, StatusCode
 from libevrpc.balancing.balancers import RoundRobinBalancer
+from libevrpc.channel.connection import Connection
 from libevrpc.client.attempts import Attempts, Wait
 from libevrpc.client.drivers import LoopDriver
 from unit_test.support.rpc import ECHO, WAIT_S, Serving, request, wait_until
@@ -182,7 +183,13 @@ def test_one_that_is_cancelled_while_it_starts_is_cancelled(
     start: Start, serving: Serving, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread cancels a call whose request is just about to be sent."""
-    cancel_after(monkeypatch, "request")
+    send = Connection.start
+
+    def cancel_and_send(connection: Connection, call: Any, frame: Any) -> None:
+        assert call.on_done.__self__.cancel()
+        send(connection, call, frame)
+
+    monkeypatch.setattr(Connection, "start", cancel_and_send)
     error = start("hold").exception(WAIT_S / 2)
     assert isinstance(error, RpcError)
     assert error.code is StatusCode.CANCELLED

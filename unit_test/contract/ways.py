@@ -114,6 +114,7 @@ class Site(contextlib.ExitStack):
             "127.0.0.1:0",
             workers=WORKERS,
             drain_s=0,
+            asyncio_reads=setup != "plain",
             tls_cert_file=own if self.trust else "",
             **settings,
         )

@@ -6,6 +6,7 @@ import pytest
 
 from libevrpc import RpcError, StatusCode
 from libevrpc.protocols.events import RESPONSE_STREAM
+from libevrpc.server.calls.call import call_of
 from libevrpc.server.calls.chain import start_non_blocking
 from unit_test.server.lone_table import LoneTable
 
@@ -91,7 +92,7 @@ def test_only_hidden_state_is_encoded_again_after_a_read_and_at_the_end(
     lone.entry.encode = lambda value, content_type: encoded.append(value) or b"reply"
     controllers = []
     lone.run(lambda controller: controllers.append(controller) or result)
-    assert (len(encoded), lone.answers, controllers[0].encoded_reply) == (
+    assert (len(encoded), lone.answers, call_of(controllers[0]).encoded_reply) == (
         encodings,
         [b"reply"],
         None,

@@ -244,8 +244,8 @@ def executor_chosen_by(step, kind, runner, engine, payload_bytes):
     loop.poller.at_home = runner == "pool thread"
     loop.poller.takes_jobs = runner == "worker"
     workers = mock.Mock(**{"can_run_loop.return_value": False})
-    start_tasks = mock.Mock()
-    executors = Executors(loop, workers, start_tasks, lambda: None, lambda: 0)
+    coroutines = mock.Mock()
+    executors = Executors(loop, workers, lambda: coroutines, lambda: None, lambda: 0, False)
     if runner != "pool thread":
         executors._handover = mock.Mock()  # noqa: SLF001
     methods = MethodTable().with_entries([entry])
@@ -262,7 +262,7 @@ def executor_chosen_by(step, kind, runner, engine, payload_bytes):
         "at once": handler.called,
         "this worker": loop.poller.jobs,
         "any worker": workers.submit.called,
-        "asyncio": start_tasks.called,
+        "asyncio": coroutines.submit.called,
         "the pool thread, later": executors.count_waiting_inline(table),
     }
     [place] = [name for name, has_call in places.items() if has_call]

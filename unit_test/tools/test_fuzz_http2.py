@@ -6,7 +6,7 @@ import sys
 import pytest
 from fuzz import http2
 
-from libevrpc.protocols.http2 import fields
+from libevrpc.protocols.grpc import server as grpc_server
 from libevrpc.protocols.http2.hpack import HeaderDecoder
 from libevrpc.protocols.http2.sending import Http2Sender
 
@@ -28,9 +28,9 @@ def test_a_short_run_finds_no_fault(monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("owner", "name", "value", "trial"),
     [
-        (HeaderDecoder, "_evict", lambda self: None, "header_blocks"),
+        (HeaderDecoder, "resize", lambda *_: 1, "header_blocks"),
         (Http2Sender, "unblock", lambda self, stream: None, "calls_to_our_server"),
-        (fields, "_check_cached", lambda *_: ("", []), "faulty_frames"),
+        (grpc_server, "malformation", lambda *_: "", "faulty_frames"),
     ],
 )
 def test_a_planted_fault_is_found(monkeypatch, capsys, owner, name, value, trial):

@@ -173,6 +173,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         window_bytes_max: by how much the window of one stream may grow; see `Windows`.
     """
 
+    __slots__ = ("_bytes_out", "_goaway", "_head", "_probes", "_read_token", "_waiting")
+
     silence_hint = "; it has sent nothing: check that the port has gRPC, and whether it needs TLS"
 
     def __init__(

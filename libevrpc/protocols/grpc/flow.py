@@ -59,6 +59,15 @@ class GrpcFlow(Http2Engine[FlowT]):
         waiting_for_room: those of them whose window stays closed until there is room, oldest first.
     """
 
+    __slots__ = (
+        "_ample_bytes",
+        "_overdrawing",
+        "_room_bytes",
+        "long_calls",
+        "waiting_for_room",
+        "windows",
+    )
+
     def __init__(self, limits: MessageLimits, streams_max: int, windows: Windows) -> None:
         super().__init__(limits, streams_max, windows.clock)
         self.windows = windows

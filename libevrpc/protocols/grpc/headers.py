@@ -37,7 +37,7 @@ _KEY = re.compile(
 names with `grpc-`, but its libraries pass the others on, such as those of grpc-gateway."""
 USUAL = frozenset(
     (":method", ":scheme", ":path", ":authority", ":status", "te", "content-type", "user-agent")
-) | {"grpc-timeout", "grpc-accept-encoding", "grpc-status"}
+) | {"grpc-timeout", "grpc-accept-encoding", "grpc-status", "grpc-message"}
 """Headers of most calls, which are known without `_KEY` not to be metadata."""
 _NAME = re.compile(r"[0-9a-z_.-]+")
 _BASE64 = re.compile(r"[A-Za-z0-9+/]*={0,2}")

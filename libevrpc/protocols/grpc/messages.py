@@ -92,6 +92,8 @@ class GrpcEngine(GrpcFlow[CallT]):
         collected_bytes: counts the bytes of all messages that have arrived in several parts.
     """
 
+    __slots__ = ("calls_by_key", "collected_bytes")
+
     features = FEATURES
 
     def __init__(self, limits: MessageLimits, streams_max: int, windows: Windows) -> None:

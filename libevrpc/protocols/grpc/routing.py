@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from urllib.parse import unquote
 
 from libevrpc.encoding.protobufs import ContentType
@@ -19,6 +20,8 @@ from libevrpc.protocols.http2.hpack import Field
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
 
 _NO_TOKEN = MissingMethod(Errno.UNAUTHENTICATED, "the token is not one of this server's")
+_CACHED_PATHS_MAX = 1024
+_CACHED_PATH_BYTES_MAX = 512
 
 
 def is_grpc(headers: Mapping[str, str]) -> bool:
@@ -32,13 +35,19 @@ def _media_type(headers: Mapping[str, str]) -> str:
     return headers.get("content-type", "").partition(";")[0].strip().lower()
 
 
+def _head_of(path: str, content_type: int) -> Head:
+    service, _, method = unquote(path.removeprefix("/")).rpartition("/")
+    return Head(service, method, content_type)
+
+
+_cached_head_of = lru_cache(_CACHED_PATHS_MAX)(_head_of)
+
+
 def new_request(engine: ServerEngine, call: IncomingCall, content_type: int = 0) -> Request:
     """Return a request with the method and the token of a call, whose headers may be invalid."""
-    path = call.headers.get(":path", "").removeprefix("/")
-    if "%" in path:
-        path = unquote(path)
-    service, _, method = path.rpartition("/")
-    request = Request(engine, Head(service, method, content_type), call.key)
+    path = call.headers.get(":path", "")
+    head_of = _cached_head_of if len(path) <= _CACHED_PATH_BYTES_MAX else _head_of
+    request = Request(engine, head_of(path, content_type), call.key)
     request.state = call
     if "authorization" in call.headers:
         request.token = bearer_of(call.headers) or None
@@ -122,6 +131,7 @@ def route(
 
 
 def _metadata_for_handler(context: AdapterContext, fields: list[Field]) -> dict[str, str]:
+    fields = [field for field in fields if field[0] not in USUAL]
     metadata = read_metadata(fields)
     if binary := [(name, value) for name, value in fields if name.endswith("-bin")]:
         warn_of_lost_metadata("grpc", invalid_keys(binary))

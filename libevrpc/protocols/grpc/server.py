@@ -84,6 +84,18 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
         routes: the routes of HTTP, if the server has that protocol.
     """
 
+    __slots__ = (
+        "_arriving",
+        "_builtins",
+        "_context",
+        "_first_call_due_s",
+        "_goaway_id",
+        "_has_shown_token",
+        "_plain_http",
+        "_routes",
+        "_withdrawn",
+    )
+
     partial_is_header = True
 
     def __init__(

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from libevrpc.errors import ProtocolError
+from libevrpc.native import accelerated
 from libevrpc.protocols.events import Broken, MessageLimits
 from libevrpc.protocols.http2 import frames
 from libevrpc.protocols.http2.floods import FRAMES_PER_SECOND_MAX, FloodLimit
@@ -72,6 +73,40 @@ class Http2Engine(Http2Sender[StreamT]):
         holds_window: the connection's window is not refilled.
     """
 
+    __slots__ = (
+        "_begun",
+        "_block",
+        "_block_flags",
+        "_continuations_left",
+        "_data_bytes",
+        "_data_frame",
+        "_data_left",
+        "_empty",
+        "_excused_bytes",
+        "_needed_bytes",
+        "_owed_bytes",
+        "_pings",
+        "_preface",
+        "_rest",
+        "_settings",
+        "_settings_sent_s",
+        "_table_emptied",
+        "_updates",
+        "block_bytes_max",
+        "block_id",
+        "clock",
+        "has_settings",
+        "header_decoder",
+        "holds_window",
+        "is_broken",
+        "is_client",
+        "last_stream_id",
+        "own_window",
+        "peer_header_bytes_max",
+        "peer_streams_max",
+        "reset_limit",
+    )
+
     def __init__(self, limits: MessageLimits, streams_max: int, clock: Callable[[], float]) -> None:
         super().__init__(limits)
         self.is_client = not streams_max
@@ -90,11 +125,11 @@ class Http2Engine(Http2Sender[StreamT]):
         self._data_bytes = 0  # the length of that frame
         self._data_frame = (0, 0)  # the flags and the stream of that frame
         self._block = bytearray()  # a header block that CONTINUATION goes on with
-        self._block_id = 0
+        self.block_id = 0  # the stream of that block; 0: there is none
         self._block_flags = 0
         self._continuations_left = 0
-        self._block_bytes_max = HEADER_OVERRUN * limits.header_bytes_max
-        self.header_decoder = HeaderDecoder(self._block_bytes_max)
+        self.block_bytes_max = HEADER_OVERRUN * limits.header_bytes_max
+        self.header_decoder = HeaderDecoder(self.block_bytes_max)
         self._owed_bytes = 0
         self.own_window = WINDOW_BYTES
         self.holds_window = False
@@ -165,7 +200,7 @@ class Http2Engine(Http2Sender[StreamT]):
     @property
     def partial(self) -> bool:
         """See `Engine`. DATA does not count: it belongs to one call, which has its own limits."""
-        return bool(self._block_id or (self._rest and self._rest[3:4] != b"\0"))
+        return bool(self.block_id or (self._rest and self._rest[3:4] != b"\0"))
 
     def expected_bytes(self) -> tuple[int, int]:
         """See `Engine`."""
@@ -187,9 +222,9 @@ class Http2Engine(Http2Sender[StreamT]):
                 data = bytes(self._rest)
                 self._rest = bytearray()
             if self._data_left:
-                self._cut(data, self._take_data(*self._data_frame, self._data_left, data, 0))
+                self.cut(data, self.take_data(*self._data_frame, self._data_left, data, 0))
             else:
-                self._cut(data, 0 if self._begun else self._take_preface(data))
+                self.cut(data, 0 if self._begun else self._take_preface(data))
         except Http2Error as error:
             self.is_broken = True
             self.send_goaway(self.last_accepted_id, error.code, str(error))
@@ -208,7 +243,9 @@ class Http2Engine(Http2Sender[StreamT]):
         self._begun = bool(flags)
         return start
 
-    def _cut(self, data: bytes, position: int) -> None:
+    @accelerated
+    def cut(self, data: bytes, position: int) -> None:
+        """Pass on the frames from `position` on, and keep the beginning of an incomplete one."""
         size = len(data)
         needed = HEADER_BYTES
         while size - position >= HEADER_BYTES:
@@ -219,11 +256,11 @@ class Http2Engine(Http2Sender[StreamT]):
             stream_id &= NUMBER_MAX  # 4.1: the first bit is ignored
             if length > FRAME_BYTES_MAX:
                 raise Http2Error(f"a frame of {length} bytes", ErrorCode.FRAME_SIZE_ERROR)
-            if self._block_id and (kind != CONTINUATION or stream_id != self._block_id):
+            if self.block_id and (kind != CONTINUATION or stream_id != self.block_id):
                 raise Http2Error("another frame interrupts a header block")
             if kind == DATA and not flags & PADDED:
                 self._data_bytes = length
-                position = self._take_data(flags, stream_id, length, data, start)
+                position = self.take_data(flags, stream_id, length, data, start)
             elif start + length > size:
                 needed += length
                 break
@@ -232,7 +269,7 @@ class Http2Engine(Http2Sender[StreamT]):
                 self._take_headers(flags, stream_id, data[start:position])
             elif kind == WINDOW_UPDATE and length == 4:  # gRPC's peers send two for each call
                 position = start + length
-                self._take_window_update(stream_id, int.from_bytes(data[start:position]))
+                self.take_window_update(stream_id, int.from_bytes(data[start:position]))
             else:
                 position = start + length
                 self._take_other(kind, flags, stream_id, data[start:position])
@@ -252,7 +289,7 @@ class Http2Engine(Http2Sender[StreamT]):
 
     # -- DATA ---------------------------------------------------------------------------
 
-    def _take_data(
+    def take_data(
         self, flags: int, stream_id: int, left: int, data: bytes, start: int, padding: int = 0
     ) -> int:
         """Pass on what `data` has of the `left` bytes of a DATA frame; return where that ends."""
@@ -310,28 +347,29 @@ class Http2Engine(Http2Sender[StreamT]):
             raise Http2Error(f"HEADERS for the stream {stream_id}, which no client can open")
         if flags & (PADDED | HAS_PRIORITY):
             block = _unpadded(flags, block, 5 if flags & HAS_PRIORITY else 0)
-        if flags & END_HEADERS and len(block) <= self._block_bytes_max:
-            self._take_block(flags, stream_id, block)
+        if flags & END_HEADERS and len(block) <= self.block_bytes_max:
+            self.take_block(flags, stream_id, block)
             return
-        self._block_id = stream_id
+        self.block_id = stream_id
         self._block_flags = flags
-        self._continuations_left = CONTINUATIONS_MAX + (self._block_bytes_max >> 14)
+        self._continuations_left = CONTINUATIONS_MAX + (self.block_bytes_max >> 14)
         self._take_continuation(flags, block)
 
     def _take_continuation(self, flags: int, fragment: bytes) -> None:
         self._block += fragment
-        if len(self._block) > self._block_bytes_max or self._continuations_left < 0:
-            text = f"a header block has over {self._block_bytes_max} bytes, or too many frames"
+        if len(self._block) > self.block_bytes_max or self._continuations_left < 0:
+            text = f"a header block has over {self.block_bytes_max} bytes, or too many frames"
             raise Http2Error(text, ErrorCode.ENHANCE_YOUR_CALM)
         self._continuations_left -= 1
         if flags & END_HEADERS:
             block = bytes(self._block)
-            stream_id = self._block_id
+            stream_id = self.block_id
             self._block = bytearray()
-            self._block_id = 0
-            self._take_block(self._block_flags, stream_id, block)
+            self.block_id = 0
+            self.take_block(self._block_flags, stream_id, block)
 
-    def _take_block(self, flags: int, stream_id: int, block: bytes) -> None:
+    def take_block(self, flags: int, stream_id: int, block: bytes) -> None:
+        """Decode a whole header block, and pass it on to its stream."""
         # Even the block of a closed stream is decoded, because all streams share the HPACK table.
         fields = self.header_decoder.decode(block)
         ends = flags & END_STREAM != 0
@@ -380,8 +418,8 @@ class Http2Engine(Http2Sender[StreamT]):
                 self._take_settings(flags, payload)
             case frames.DATA:
                 data = _unpadded(flags, payload, 0)
-                self._take_data(flags, stream_id, len(data), data, 0, len(payload) - len(data))
-            case frames.CONTINUATION if self._block_id:
+                self.take_data(flags, stream_id, len(data), data, 0, len(payload) - len(data))
+            case frames.CONTINUATION if self.block_id:
                 self._take_continuation(flags, payload)
             case frames.CONTINUATION | frames.PUSH_PROMISE:
                 raise Http2Error("PUSH_PROMISE, or CONTINUATION without a header block")
@@ -404,7 +442,8 @@ class Http2Engine(Http2Sender[StreamT]):
                 raise _wrong_size(kind, payload)
             self.fail_stream(stream, ErrorCode.FRAME_SIZE_ERROR, "PRIORITY has a wrong length")
 
-    def _take_window_update(self, stream_id: int, size: int) -> None:
+    def take_window_update(self, stream_id: int, size: int) -> None:
+        """Widen the window of a stream for sending; stream 0 stands for the connection."""
         self._updates.count(self.frames_sent)
         size &= NUMBER_MAX
         if not stream_id:

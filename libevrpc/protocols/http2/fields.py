@@ -11,6 +11,7 @@ from enum import Enum
 from functools import lru_cache
 from typing import Any, Final
 
+from libevrpc.native import accelerated
 from libevrpc.protocols.http2.hpack import Field
 
 CONNECTION_HEADERS: Final = frozenset(
@@ -40,10 +41,11 @@ class Section(Enum):
     __hash__ = object.__hash__  # that of Enum is written in Python, and each call needs it
 
 
+@accelerated
 def malformation(section: Section, fields: Sequence[Field], decoded_bytes: int) -> str:
     """Return what is wrong with the fields, without a value in the text; empty: nothing."""
     names, values = zip(*fields) if fields else ((), ())  # noqa: B905 - they are pairs
-    check = _check_cached if decoded_bytes <= CACHED_BYTES_MAX else _check_names
+    check = check_cached if decoded_bytes <= CACHED_BYTES_MAX else _check_names
     text = "".join(values)
     if "\n" in text or "\r" in text or "\0" in text:
         return "a header has a line break or a NUL in its value"
@@ -77,4 +79,4 @@ def _fault_of_names(section: Section, names: tuple[str, ...]) -> str:
     return ""
 
 
-_check_cached = lru_cache(CACHED_NAMES_MAX)(_check_names)
+check_cached = lru_cache(CACHED_NAMES_MAX)(_check_names)

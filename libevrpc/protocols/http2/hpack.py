@@ -6,9 +6,10 @@ in any order; and no secret is exposed to guesses by their length (7.1).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Callable, Iterable
+from typing import Final, NoReturn
 
+from libevrpc.native import replaceable
 from libevrpc.protocols.http2.frames import ErrorCode, Http2Error
 from libevrpc.protocols.http2.huffman import decode_huffman
 
@@ -39,98 +40,127 @@ _STATIC: Final[tuple[Field, ...]] = tuple(
 )
 """Appendix A, from index 1 on."""
 _NEWEST: Final = len(_STATIC)
-_STATIC_SIZES: Final = [len(name) + len(value) + _FIELD_BYTES for name, value in _STATIC]
+_OUT_OF_RANGE: Final = "it is cut short, or has an index beyond the table"
 
 
-class HeaderDecoder:
-    """Decodes the blocks of one connection, in their order. It checks no name and no value.
-
-    Args:
-        bytes_max: a block that decodes to more ends the connection.
+@replaceable
+class DecoderCore:
+    """What a decoder does for each block.
 
     Attributes:
+        fields: the static table and the dynamic one, by index - 1.
+        capacity, used_bytes: of the dynamic table.
         decoded_bytes: of the last block, counted as for SETTINGS_MAX_HEADER_LIST_SIZE.
-        plausible_bytes: a block of its length decodes to more only if it repeats long entries.
+        block_bytes: the length of that block.
     """
 
-    __slots__ = (
-        "_bytes_max",
-        "_capacity",
-        "_fields",
-        "_sizes",
-        "_used",
-        "decoded_bytes",
-        "plausible_bytes",
-    )
+    __slots__ = ("block_bytes", "bytes_max", "capacity", "decoded_bytes", "fields", "used_bytes")
 
-    def __init__(self, bytes_max: int) -> None:
-        self._bytes_max, self.decoded_bytes, self.plausible_bytes = bytes_max, 0, 0
-        self._fields, self._sizes = list(_STATIC), _STATIC_SIZES.copy()  # both tables, by index - 1
-        self._capacity, self._used = TABLE_BYTES, 0
+    # What the subclass does for the other cases:
+    read_field: Callable[[bytes, int], tuple[Field, int]]
+    resize: Callable[[bytes, int, bool], int]
+    refuse_size: Callable[[], NoReturn]
 
-    def decode(self, block: bytes) -> list[Field]:
+    def __init__(self, fields: list[Field], capacity: int, bytes_max: int) -> None:
+        self.fields = fields
+        self.capacity = capacity
+        self.bytes_max = bytes_max
+        self.used_bytes = 0
+        self.decoded_bytes = 0
+        self.block_bytes = 0
+
+    def decode(self, block: bytes, /) -> list[Field]:
         """Return the fields of a block.
 
         Raises:
             Http2Error: it is invalid, or too long.
         """
-        table, sizes, bytes_max = self._fields, self._sizes, self._bytes_max
+        table = self.fields
         fields: list[Field] = []
-        position, end, total = 0, len(block), 0
-        try:
-            while position < end and total <= bytes_max:
-                first = block[position]
+        position = 0
+        total = 0
+        while position < len(block) and total <= self.bytes_max:
+            first = block[position]
+            if 0x80 < first < 0xFF and first - 0x80 <= len(table):  # 6.1, with an index of one byte
+                field = table[first - 0x81]
                 position += 1
-                if 0x80 < first < 0xFF:  # 6.1, with an index of one byte
-                    fields.append(table[first - 0x81])
-                    total += sizes[first - 0x81]
-                elif first & 0xE0 == 0x20:
-                    position = self._resize(block, position, first, bool(fields))
-                else:
-                    field, position = self._read_field(block, position, first)
-                    fields.append(field)
-                    total += (size := len(field[0]) + len(field[1]) + _FIELD_BYTES)
-                    if first & 0xC0 == 0x40:
-                        table.insert(_NEWEST, field)
-                        sizes.insert(_NEWEST, size)
-                        self._used += size
-                        self._evict()
-        except IndexError:
-            raise _invalid("it is cut short, or has an index beyond the table") from None
-        if total > self._bytes_max:
-            text = f"a header block expands to over {self._bytes_max} bytes"
-            raise Http2Error(text, ErrorCode.ENHANCE_YOUR_CALM)
-        self.decoded_bytes, self.plausible_bytes = total, 2 * TABLE_BYTES + 64 * end
+            elif first & 0xE0 == 0x20:
+                position = self.resize(block, position, bool(fields))
+                continue
+            else:
+                field, position = self.read_field(block, position)
+            fields.append(field)
+            size = len(field[0]) + len(field[1]) + _FIELD_BYTES
+            total += size
+            if first & 0xC0 == 0x40:
+                table.insert(_NEWEST, field)
+                self.used_bytes += size
+                self.evict()
+        if total > self.bytes_max:
+            self.refuse_size()
+        self.decoded_bytes = total
+        self.block_bytes = len(block)
         return fields
 
-    def _read_field(self, block: bytes, position: int, first: int) -> tuple[Field, int]:
+    def evict(self) -> None:
+        """Drop the oldest fields until the dynamic table is within its capacity (4.3)."""
+        while self.used_bytes > self.capacity:
+            name, value = self.fields.pop()
+            self.used_bytes -= len(name) + len(value) + _FIELD_BYTES
+
+
+class HeaderDecoder(DecoderCore):
+    """Decodes the blocks of one connection, in their order. It checks no name and no value.
+
+    Args:
+        bytes_max: a block that decodes to more ends the connection.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, bytes_max: int) -> None:
+        super().__init__(list(_STATIC), TABLE_BYTES, bytes_max)
+
+    @property
+    def plausible_bytes(self) -> int:
+        """A block as long as the last one decodes to more only if it repeats long entries."""
+        return 2 * TABLE_BYTES + 64 * self.block_bytes
+
+    def read_field(self, block: bytes, position: int) -> tuple[Field, int]:
+        """Return the field that begins at `position`, and its end (6.1 and 6.2)."""
+        first = block[position]
         mask = 0x7F if first & 0x80 else 0x3F if first & 0x40 else 0x0F
-        if (index := first & mask) == mask:
+        try:
             index, position = _read_number(block, position, mask)
-        if first & 0x80:
-            if not index:
-                raise _invalid("it has the index 0")
-            return self._fields[index - 1], position
-        if index:
-            name = self._fields[index - 1][0]
-        else:
-            name, position = _read_text(block, position)
-        value, position = _read_text(block, position)
+            if first & 0x80:
+                if not index:
+                    raise _invalid("it has the index 0")
+                return self.fields[index - 1], position
+            if index:
+                name = self.fields[index - 1][0]
+            else:
+                name, position = _read_text(block, position)
+            value, position = _read_text(block, position)
+        except IndexError:
+            raise _invalid(_OUT_OF_RANGE) from None
         return (name, value), position
 
-    def _resize(self, block: bytes, position: int, first: int, after_field: bool) -> int:
-        if (size := first & 0x1F) == 0x1F:
-            size, position = _read_number(block, position, size)
+    def resize(self, block: bytes, position: int, after_field: bool) -> int:
+        """Apply the change of the table's size at `position`, and return its end (6.3)."""
+        try:
+            size, position = _read_number(block, position, 0x1F)
+        except IndexError:
+            raise _invalid(_OUT_OF_RANGE) from None
         if after_field or size > TABLE_BYTES:  # 4.2
             raise _invalid(f"it sets the table's size behind a field, or above {TABLE_BYTES}")
-        self._capacity = size
-        self._evict()
+        self.capacity = size
+        self.evict()
         return position
 
-    def _evict(self) -> None:
-        while self._used > self._capacity:
-            self._used -= self._sizes.pop()
-            self._fields.pop()
+    def refuse_size(self) -> NoReturn:
+        """Raise the error of a block that decodes to over `bytes_max`."""
+        text = f"a header block expands to over {self.bytes_max} bytes"
+        raise Http2Error(text, ErrorCode.ENHANCE_YOUR_CALM)
 
 
 def decoded_size(block: bytes) -> int:
@@ -144,8 +174,12 @@ def _invalid(reason: str) -> Http2Error:
     return Http2Error(f"a header block is invalid: {reason}", ErrorCode.COMPRESSION_ERROR)
 
 
-def _read_number(block: bytes, position: int, number: int) -> tuple[int, int]:
-    """Return an integer whose prefix is full, and its end (5.1)."""
+def _read_number(block: bytes, position: int, mask: int) -> tuple[int, int]:
+    """Return an integer and its end (5.1); raise IndexError if it is cut short."""
+    number = block[position] & mask
+    position += 1
+    if number < mask:
+        return number, position
     for shift in range(0, 35, 7):
         byte = block[position]
         position += 1
@@ -158,9 +192,7 @@ def _read_number(block: bytes, position: int, number: int) -> tuple[int, int]:
 def _read_text(block: bytes, position: int) -> tuple[str, int]:
     """Return a string and its end (5.2); raise IndexError if it is cut short."""
     first = block[position]
-    size, position = first & 0x7F, position + 1
-    if size == 0x7F:
-        size, position = _read_number(block, position, size)
+    size, position = _read_number(block, position, 0x7F)
     if (end := position + size) > len(block):
         raise IndexError
     data = block[position:end]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from libevrpc.protocols.http2.frames import ErrorCode, Http2Error
 
-_SYMBOLS_BY_LENGTH = {
+SYMBOLS_BY_LENGTH = {
     5: b"012aceiost",
     6: b" %-./3456789=A_bdfghlmnpru",
     7: b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz",
@@ -37,7 +37,7 @@ def _symbols_by_code() -> dict[int, str]:
     symbols, code = {}, 1
     for length in range(1, 31):
         code <<= 1
-        for symbol in _SYMBOLS_BY_LENGTH.get(length, b""):
+        for symbol in SYMBOLS_BY_LENGTH.get(length, b""):
             symbols[code] = chr(symbol)
             code += 1
     return symbols

@@ -9,6 +9,7 @@ from abc import abstractmethod
 from collections import OrderedDict, deque
 from typing import Any, Final, Generic, TypeVar
 
+from libevrpc.native import accelerated
 from libevrpc.net.pieces import Frame, Part, Pieces, frame_of, move_parts
 from libevrpc.protocols.engine import STREAM_UNSENT_BYTES, TURN_BYTES, Engine
 from libevrpc.protocols.events import MessageLimits
@@ -77,6 +78,21 @@ class Http2Sender(Engine, Generic[StreamT]):
         blocked_streams: the streams that wait for their own window.
     """
 
+    # Python 3.11 is slow to find the attributes and methods of an object with over 30 in its dict.
+    __slots__ = (
+        "__weakref__",
+        "block_start",
+        "blocked_streams",
+        "connection_window",
+        "frame_bytes_max",
+        "frames_sent",
+        "initial_window",
+        "open_streams",
+        "output_parts",
+        "sendable_streams",
+        "turns_taken",
+    )
+
     def __init__(self, limits: MessageLimits) -> None:
         super().__init__(limits)
         self.open_streams: dict[int, StreamT] = {}
@@ -98,6 +114,7 @@ class Http2Sender(Engine, Generic[StreamT]):
         self.output_parts = []
         return [frame_of(parts, taken_bytes) if taken_bytes else b"".join(parts)]
 
+    @accelerated
     def send_header_block(self, stream: StreamT, block: bytes, flags: int = 0) -> None:
         """Send a header block, in several frames if it is long."""
         if self.block_start:

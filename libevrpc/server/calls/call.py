@@ -166,7 +166,7 @@ class CallOwner(Protocol):
 
 @replaceable
 class CallCore:
-    """What every call with a plain handler does. Its table sets the attributes.
+    """What every call does. Its table sets the attributes.
 
     Attributes:
         number: its key in `owner.in_flight`.
@@ -174,6 +174,8 @@ class CallCore:
         arrived_s, started_s, returned_s: when its stages began; 0: not yet.
         scope: links the handler's own calls to this one.
         controller: the handler's; None until it is needed, and once the call is released.
+        on_cancel: cancels its task.
+        encoded_reply: the outcome of its result, if that was encoded for the interceptors.
         needs_recording: its end cannot skip `CallTable.record`; see `shortcuts`.
     """
 
@@ -181,9 +183,11 @@ class CallCore:
         "arrived_s",
         "controller",
         "deadline_s",
+        "encoded_reply",
         "entry",
         "needs_recording",
         "number",
+        "on_cancel",
         "owner",
         "request",
         "returned_s",
@@ -196,6 +200,8 @@ class CallCore:
     entry: MethodEntry
     scope: CallScope
     controller: ServerController | None
+    encoded_reply: Outcome | None
+    on_cancel: Callable[[ServerCall], object] | None
     number: int
     arrived_s: float
     deadline_s: float
@@ -210,6 +216,7 @@ class CallCore:
     finish_run: Callable[[object, BaseException | None], bool]
     error_of: Callable[[BaseException, ServerController | None, bool], RpcError]
     after_run: Callable[[Context | None], None]
+    within_limit: Callable[[Outcome], Outcome]
 
     def run(self) -> None:
         """Run the call in a context of its own, and finish it; or postpone it. Never raises."""
@@ -225,34 +232,48 @@ class CallCore:
 
     def _run(self) -> bool:
         """Do the run; return False if the call has ended before, or its reply is deferred."""
-        owner = self.owner
-        request = self.request
-        entry = self.entry
-        self.started_s = monotonic_s()  # before `in_flight` is read: rule 1
-        if self.number not in owner.in_flight:
+        if not self.begin_run():
             return False
-        outcome: Outcome
+        around = self.entry.around
         try:
-            SCOPE.set(self.scope)
-            if request.allows_shortcuts:
-                arguments = entry.decode(request.payload, request.head.content_type)
-            else:
-                arguments = self.decode()
-            if entry.around is None:
-                result = self.invoke(arguments)
-            else:
-                result = entry.around(self, arguments)
+            arguments = self.prepare_handler()
+            result = self.invoke(arguments) if around is None else around(self, arguments)
         except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the thread
             return self.finish_run(None, exc)
+        return self.end_run(result)
+
+    def begin_run(self) -> bool:
+        """Note the start of the run; return False if the call has ended before."""
+        self.started_s = monotonic_s()  # before `in_flight` is read: rule 1
+        return self.number in self.owner.in_flight
+
+    def prepare_handler(self) -> object:
+        """Link the handler's own calls to this one, and return its arguments."""
+        SCOPE.set(self.scope)
+        request = self.request
+        if request.allows_shortcuts:
+            return self.entry.decode(request.payload, request.head.content_type)
+        return self.decode()
+
+    def end_run(self, result: object, /) -> bool:
+        """Do `finish_run` for a handler that has returned."""
         controller_is_changed = self.controller is not None and vars(self.controller)
-        if controller_is_changed or not request.allows_shortcuts:
+        if controller_is_changed or not self.request.allows_shortcuts:
             return self.finish_run(result, None)
         self.note_return()
+        outcome = self.encoded_reply
+        self.encoded_reply = None
         try:
-            outcome = entry.encode(result, request.head.content_type)
+            if outcome is None:
+                outcome = self.entry.encode(result, self.request.head.content_type)
         except BaseException as exc:  # noqa: BLE001 - it is logged
             outcome = self.error_of(exc, None, True)
-        return owner.finish(self, outcome)
+        return self.owner.finish(self, outcome)
+
+    def encode_body(self, result: object, /) -> Outcome:
+        """Do `encode_reply` without a controller, for a request that `allows_shortcuts`."""
+        body = self.entry.encode(result, self.request.head.content_type)
+        return self.within_limit(body)
 
     def invoke(self, arguments: object, /) -> Any:
         """Call the handler; for an async one, this only makes its coroutine or generator."""
@@ -283,7 +304,6 @@ class ServerCall(CallCore):
         offered_s, offer_pause_s: see `Moves`.
         token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
-        on_cancel: cancels its task.
         end_hooks: see `add_end_hook`; None if none was ever added.
         leave_interceptors: runs the rest of the interceptors, after a deferred reply was sent.
         seen: the call as the interceptors of a streaming method see it, until it is released.
@@ -301,7 +321,6 @@ class ServerCall(CallCore):
     stream: ServerStream | None = None
     call_log: ServerCallLog | None = None
     on_release: Callable[[ServerCall], object] | None = None
-    on_cancel: Callable[[ServerCall], object] | None = None
     leave_interceptors: Callable[[], object] | None = None
     seen: Call | None = None
     end_hooks: list[Callable[[], object]] | None = None
@@ -348,17 +367,15 @@ class ServerCall(CallCore):
         """Do `run` as a task; return False if the call is postponed."""
         if self.owner.postponed is not None and self.owner.postpone(self):
             return False
-        self.started_s = monotonic_s()  # before `in_flight` is read: rule 1
         finished = False
-        if self.number in self.owner.in_flight:
+        if self.begin_run():
+            around: Any = self.entry.around
             try:
-                SCOPE.set(self.scope)
-                assert self.entry.around is not None
-                result = await self.entry.around(self, self.decode())
+                result = await around(self, self.prepare_handler())
             except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the loop
                 finished = self.finish_run(None, self.in_place_of(exc))
             else:
-                finished = self.finish_run(result, None)
+                finished = self.end_run(result)
         if not finished:
             self.after_run(None)
         return True
@@ -390,6 +407,8 @@ class ServerCall(CallCore):
     def finish_run(self, result: object, error: BaseException | None) -> bool:
         """Finish a call whose handler is done; return False if it has ended before or goes on."""
         controller = self.controller  # first: from the next line on, the call may be released
+        reply = self.encoded_reply
+        self.encoded_reply = None  # a program may keep the controller, and with it this call
         self.note_return()
         if self.owner.abandoned:
             end_child(error)
@@ -399,8 +418,7 @@ class ServerCall(CallCore):
                 return False
         if error is not None:
             return self.owner.finish(self, self.error_of(error, controller, in_reply=False))
-        if controller is not None and (reply := controller.encoded_reply) is not None:
-            controller.encoded_reply = None  # a program may keep the controller
+        if reply is not None:
             return self.owner.finish(self, reply)
         return self.owner.finish(self, self.outcome_of(result, controller))
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
 from functools import partial
+from types import CoroutineType
 from typing import Any
 
 from libevrpc.call.interception import Call, Chain
@@ -27,10 +28,10 @@ def compose(entry: MethodEntry, chain: Chain) -> Callable[[ServerCall, Any], Any
     """Return what runs around the handler of a method; None if that is nothing."""
     if chain.interceptors:
         points = CheckPoints(chain.interceptors)
-        if entry.is_async:
-            return partial(_intercept_async, chain, points)
-        if entry.batcher is not None:
-            return partial(_intercept_async, _OnWorker(chain), points)
+        if entry.suspends:
+            # A batched call runs its interceptors on a worker, like those of a plain handler.
+            waits = entry.is_async and not chain.never_waits
+            return partial(_intercept_async, chain, waits, points)
         return partial(_intercept, chain, points)
     if entry.suspends:
         return _serve_async
@@ -59,43 +60,38 @@ def _intercept(chain: Chain, points: CheckPoints, call: ServerCall, arguments: o
     return seen.conclude()
 
 
-class _OnWorker:
-    """Runs the interceptors as those of a plain handler, within the coroutine of a batched call."""
-
-    def __init__(self, chain: Chain) -> None:
-        self._chain = chain
-
-    async def enter_async(self, seen: Call) -> None:
-        self._chain.enter(seen)
-
-    async def leave_async(
-        self, seen: Call, error: BaseException | None, check: Callable[[], None]
-    ) -> None:
-        self._chain.leave(seen, error, check)
-
-
 async def _intercept_async(
-    chain: Chain | _OnWorker, points: CheckPoints, call: ServerCall, arguments: object
+    chain: Chain, waits: bool, points: CheckPoints, call: ServerCall, arguments: object
 ) -> object:
     seen = InterceptedCall(call, arguments, points)
     try:
-        await chain.enter_async(seen)
+        if waits:
+            await chain.enter_async(seen)
+        else:
+            chain.enter(seen)
         if _goes_on(call, seen):
             result = await _serve_async(call, seen.request)
             seen.response = None if seen.streams_responses else result
     except BaseException as exc:  # noqa: BLE001 - raised again, unless an interceptor catches it
-        await chain.leave_async(seen, _cause(call, seen, exc), seen.check)
+        if waits:
+            await chain.leave_async(seen, _cause(call, seen, exc), seen.check)
+        else:
+            chain.leave(seen, _cause(call, seen, exc), seen.check)
     else:
-        await chain.leave_async(seen, None, seen.check)
+        if waits:
+            await chain.leave_async(seen, None, seen.check)
+        else:
+            chain.leave(seen, None, seen.check)
     return seen.conclude()
 
 
 def _goes_on(call: ServerCall, seen: Call) -> bool:
     """Take over what the interceptors have changed; return False if one has answered."""
-    if (failure := seen.controller.failure) is not None:
-        raise failure
+    controller = call.controller
+    if controller is not None and controller.__dict__ and controller.failure is not None:
+        raise controller.failure
     call.request.user_fields = seen.metadata
-    if any(call.entry.streams):
+    if seen.streams_requests or seen.streams_responses:
         call.seen = seen
     return not seen.answered
 
@@ -144,17 +140,18 @@ def _serve(call: ServerCall, arguments: object) -> object:
 
 async def _serve_async(call: ServerCall, arguments: object) -> object:
     """Run an async handler, send the responses that it yields, and wait for a deferred reply."""
-    stream = _begin(call)
-    entry = call.entry
+    stream = _begin(call) if call.stream is not None or call.cancelled else None
     try:
-        if stream is not None and entry.streams.requests:
+        if stream is not None and call.entry.streams.requests:
             arguments = _AsyncRequests(stream, call.decode_message)
         result = call.invoke(arguments)
-        if inspect.iscoroutine(result) or inspect.isawaitable(result):  # the first test is faster
+        if type(result) is CoroutineType or inspect.isawaitable(result):  # the first is faster
             result = await result
         controller = call.controller
+        if stream is None and not (call.cancelled or (controller and controller.__dict__)):
+            return result  # none of the following steps applies
         deferred = controller is not None and controller.deferred
-        if entry.streams.responses and not (deferred and result is None):
+        if call.entry.streams.responses and not (deferred and result is None):
             if result is not None:  # else it has used `controller.write`
                 await send_all_async(call, result)
             result = END_OF_STREAM
@@ -185,7 +182,7 @@ def _begin(call: ServerCall) -> ServerStream | None:
 def _checked(call: ServerCall, controller: ServerController | None, result: object) -> object:
     if call.cancelled:
         raise call.cancel_error()
-    if controller is not None and controller.failure is not None:
+    if controller is not None and controller.__dict__ and controller.failure is not None:
         raise controller.failure
     return result
 

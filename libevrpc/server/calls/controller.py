@@ -18,7 +18,6 @@ from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 from libevrpc.native import Lock
 from libevrpc.observe.failures import get_logger, log_failure
-from libevrpc.protocols.engine import Outcome
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.metadata import Metadatum, Pairs, fields_of, pairs_of
 
@@ -252,7 +251,6 @@ class ServerController(GrpcioContext):
     _cancel_event: threading.Event | None = None  # made when needed: it is expensive
     _stop_event: threading.Event | None = None
     deferred = False  # not the `Deferred` itself, which would make a cycle
-    encoded_reply: Outcome | None = None  # set if it was made for the interceptors
     response_attachment = b""
     """Raw bytes to send with the reply."""
     compress_type = 0

@@ -10,7 +10,7 @@ import inspect
 from collections import deque
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
-from functools import cache, lru_cache
+from functools import lru_cache
 from itertools import chain, repeat
 from operator import is_
 from pathlib import PurePath
@@ -150,13 +150,8 @@ def snapshot_of(value: Any) -> Snapshot:
     """Return a snapshot. Values that show no parts, such as protobuf messages, share one."""
     kind: Any = type(value)
     if _nature_of(kind) is _Nature.HIDDEN:
-        return _hidden_snapshot()
+        return OPAQUE
     return Snapshot(value)
-
-
-@cache
-def _hidden_snapshot() -> Snapshot:
-    return Snapshot(object())
 
 
 def _column(group: list[Any], name: str) -> Iterable[Any]:
@@ -190,3 +185,7 @@ def _slots_of(kind: type) -> frozenset[str]:
     members = chain.from_iterable(vars(each).items() for each in kind.__mro__)
     names = frozenset(name for name, member in members if inspect.ismemberdescriptor(member))
     return names - {"__dict__", "__weakref__", "__pydantic_fields_set__"}
+
+
+OPAQUE = Snapshot(object())
+"""The snapshot of all values that show no parts. Only encoding them again finds a change."""

@@ -259,6 +259,8 @@ class TableCore:
         call.request = request
         call.entry = entry
         call.controller = None
+        call.encoded_reply = None
+        call.on_cancel = None
         call.needs_recording = False
         call.arrived_s = self.poller.now_s
         call.deadline_s = call.arrived_s + timeout_s

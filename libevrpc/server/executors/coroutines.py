@@ -9,6 +9,7 @@ import threading
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
+from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall
 
 _CHECK_S = 0.1
@@ -21,11 +22,17 @@ class CoroutineRunner:
 
     Args:
         loop: the program's; None: a new one on a thread of its own, by uvloop if that is installed.
+
+    Attributes:
+        loop: runs the tasks.
+        tasks: of the calls whose handlers may be running. On the loop.
     """
 
+    __slots__ = ("_stopped", "_thread", "loop", "tasks")
+
     def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
-        self._loop = loop or _new_loop()
-        self._tasks: dict[ServerCall, asyncio.Task[bool]] = {}
+        self.loop = loop or _new_loop()
+        self.tasks: dict[ServerCall, asyncio.Task[bool]] = {}
         self._stopped = False
         self._thread: threading.Thread | None = None
         if loop is None:
@@ -35,20 +42,41 @@ class CoroutineRunner:
     def is_current(self) -> bool:
         """Return True in a coroutine or a callback of this loop."""
         with contextlib.suppress(RuntimeError):
-            return asyncio.get_running_loop() is self._loop
+            return asyncio.get_running_loop() is self.loop
         return False
 
     def submit(self, calls: Sequence[ServerCall]) -> bool:
         """Start the calls; return False if the program has closed the loop."""
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._start, calls)
+            self.loop.call_soon_threadsafe(self.start_tasks, calls)
             return True
         return False
+
+    @accelerated
+    def start_tasks(self, calls: Sequence[ServerCall]) -> None:
+        """Do `submit` on the loop itself."""
+        try:
+            for call in calls:
+                call.on_cancel = self.cancel  # before the task looks whether its call has ended
+                context = call.owner.context.copy()
+                self.tasks[call] = self.loop.create_task(call.run_async(), context=context)
+        except BaseException as exc:  # noqa: BLE001 - it is logged
+            self.fail_start(calls, exc)
+        self.loop.call_soon(self.after_first_steps, calls)
+
+    def fail_start(self, calls: Sequence[ServerCall], error: BaseException) -> None:
+        """End the calls that have no task after an error such as that of a task factory."""
+        for call in calls:
+            if call not in self.tasks and not call.started_s and not call.finish_run(None, error):
+                call.after_run(None)
+        if not isinstance(error, Exception):  # a signal handler's, on the main thread
+            self.after_first_steps(calls)
+            raise error
 
     def cancel(self, call: ServerCall) -> None:
         """Cancel the task of a call."""
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._cancel, call)
+            self.loop.call_soon_threadsafe(self._cancel, call)
 
     def wait_for(self, awaitable: Awaitable[object], check: Callable[[], object]) -> object:
         """Await something on the loop, and return its result. For any other thread.
@@ -65,7 +93,7 @@ class CoroutineRunner:
                 ended.set()
 
         ended = threading.Event()
-        future = asyncio.run_coroutine_threadsafe(run(), self._loop)
+        future = asyncio.run_coroutine_threadsafe(run(), self.loop)
         try:
             while not concurrent.futures.wait([future], _CHECK_S).done and not future.done():
                 check()
@@ -81,56 +109,61 @@ class CoroutineRunner:
         """Wait until the handlers have ended, and cancel the others. For any other thread."""
         self._wait_for_handlers(timeout_s)
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._cancel_all)
-        if self._tasks:
+            self.loop.call_soon_threadsafe(self._cancel_all)
+        if self.tasks:
             self._wait_for_handlers(min(timeout_s, _CLEAN_UP_S))
 
     def _wait_for_handlers(self, timeout_s: float) -> None:
         ended = threading.Event()
 
         def wait() -> None:
-            tasks = asyncio.gather(*self._tasks.values(), return_exceptions=True)
+            tasks = asyncio.gather(*self.tasks.values(), return_exceptions=True)
             tasks.add_done_callback(lambda _: ended.set())
 
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(wait)
+            self.loop.call_soon_threadsafe(wait)
             ended.wait(timeout_s)
 
     def stop(self, timeout_s: float) -> None:
         """End an own loop. For any other thread."""
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._end)
+            self.loop.call_soon_threadsafe(self._end)
         if self._thread is not None:
             self._thread.join(timeout_s)
 
     def _cancel_all(self) -> None:
-        for call, task in self._tasks.items():
+        for call, task in self.tasks.items():
             call.cancelled = True  # so that it is not logged as a failure of its handler
             task.cancel()
 
     def _end(self) -> None:
         self._stopped = True
         if self._thread is not None:
-            self._loop.stop()
+            self.loop.stop()
 
     def _run(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
             while not self._stopped:
                 # asyncio passes these on from any task, also from one that a handler has made.
                 # A handler may also stop the loop.
                 with contextlib.suppress(SystemExit, KeyboardInterrupt):
                     runner.get_loop().run_forever()
 
-    def _start(self, calls: Sequence[ServerCall]) -> None:
+    @accelerated
+    def after_first_steps(self, calls: Sequence[ServerCall]) -> None:
+        """Forget the tasks that are done. A done callback would cost another turn of the loop."""
         for call in calls:
-            call.on_cancel = self.cancel  # before the task looks whether its call has ended
-            task = self._loop.create_task(call.run_async(), context=call.owner.context.copy())
-            self._tasks[call] = task
-            task.add_done_callback(partial(self._forget, call))
+            task = self.tasks.get(call)
+            if task is None:
+                continue
+            if task.done():
+                self._forget(call, task)
+            else:
+                task.add_done_callback(partial(self._forget, call))
 
     def _forget(self, call: ServerCall, task: asyncio.Task[bool]) -> None:
-        if self._tasks.get(call) is task:  # a postponed call may have its next task already
-            del self._tasks[call]
+        if self.tasks.get(call) is task:  # a postponed call may have its next task already
+            del self.tasks[call]
         # A handler may cancel the task of another call before its first step.
         if call.started_s or not (task.cancelled() or task.exception()):
             return
@@ -138,8 +171,8 @@ class CoroutineRunner:
             call.after_run(None)
 
     def _cancel(self, call: ServerCall) -> None:
-        if call.started_s and call in self._tasks:  # one that starts later finds its call ended
-            self._tasks[call].cancel()
+        if call.started_s and call in self.tasks:  # one that starts later finds its call ended
+            self.tasks[call].cancel()
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any
+from math import inf
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError
@@ -17,8 +19,12 @@ from libevrpc.net.transport import Transport
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls.call import CallOwner, ServerCall
-from libevrpc.server.executors.workers import Job, WorkerPool
+from libevrpc.server.executors.workers import HAS_GIL, Job, WorkerPool
 from libevrpc.server.services.methods import MethodEntry
+
+if TYPE_CHECKING:  # they load asyncio
+    from libevrpc.server.executors.asyncio_handover import AsyncioHandover
+    from libevrpc.server.executors.coroutines import CoroutineRunner
 
 log = get_logger(__name__)
 
@@ -26,6 +32,12 @@ CHECK_WAITING_S = 0.001
 """How often a loop checks for calls that wait although a worker is free; see `may_stall`."""
 TAKEOVER_S = 0.002
 """The pool thread takes its loop over from a worker whose handler runs for one or two of these."""
+ASYNCIO_TAKEOVER_S = 0.01
+"""The same for an asyncio loop that makes no turn. It is longer, because a pause between two calls
+looks the same as a handler that blocks."""
+_AFTER_RECALL_S = 1.0
+"""For so long, a loop that an inline handler has recalled from the asyncio loop stays with its pool
+thread. Otherwise a mix of both kinds of calls would move the loop for each of them."""
 _STOPPED = "the server's workers have stopped"
 _INLINE_BYTES_MAX = 64 * 1024
 """Longest payload that is decoded on the pool thread where it may be JSON, which is slow."""
@@ -38,29 +50,38 @@ class Executors:
     loop over to a worker, which then reads the requests and runs their handlers itself. The pool
     thread stands by: it takes the loop over if a handler blocks, and gets it back for an inline
     handler. Either way, inline handlers run on the pool thread and all others on a worker.
+    With `asyncio_reads`, the asyncio loop can get the loop likewise; see `AsyncioHandover`.
 
     For the thread that runs the loop.
 
     Args:
-        start_tasks: starts the calls of async handlers; returns False if their loop is closed.
+        find_runner: returns what runs the async handlers, if the server has any.
         after_turn: further work after each turn; see `EventLoop.call_after_turns`.
         count_calls: returns how many calls the loop has admitted. Any thread.
+        asyncio_reads: the setting of this name.
     """
 
     def __init__(
         self,
         loop: EventLoop,
         workers: WorkerPool,
-        start_tasks: Callable[[list[ServerCall]], bool],
+        find_runner: Callable[[], CoroutineRunner | None],
         after_turn: Callable[[], float | None],
         count_calls: Callable[[], int],
+        asyncio_reads: bool,
     ) -> None:
         self._loop = loop
         self._workers = workers
         self._count_calls = count_calls
-        self._start_tasks = start_tasks
+        self._find_runner = find_runner
         self._after_turn = after_turn
-        self._handover: _Handover | None = None
+        self._handover: _Handover | AsyncioHandover | None = None
+        self._on_asyncio: AsyncioHandover | None = None  # `_handover`, if it is of that kind
+        # A closed asyncio loop drops the last handover, which frees its descriptor.
+        self._last_on_asyncio: Callable[[], AsyncioHandover | None] = lambda: None
+        # The asyncio loop may get the loop from this instant on.
+        self._to_asyncio_from_s = 0.0 if asyncio_reads and HAS_GIL else inf
+        self._submitted_tasks_s = -inf
         self._for_workers: list[ServerCall] = []  # these calls are submitted after this turn
         self._coroutines: list[ServerCall] = []
         self._batched: list[ServerCall] = []
@@ -83,6 +104,9 @@ class Executors:
         `TableCore.admit` repeats the first and the inline case as shortcuts. A test compares them.
         """
         entry = call.entry
+        if entry.is_async and self._on_asyncio is not None and not self._inline:
+            self._on_asyncio.calls.append(call)
+            return
         poller = self._loop.poller
         if entry.fast and poller.takes_jobs:
             poller.jobs.append(call)
@@ -111,6 +135,8 @@ class Executors:
         """Uncork a transport once the calls have run that this thread runs next."""
         if self._loop.poller.jobs:
             self._loop.poller.jobs.append(_Uncork(transport))
+        elif self._on_asyncio is not None:
+            self._on_asyncio.uncork_after_calls(transport)
         else:
             transport.uncork()
 
@@ -118,15 +144,18 @@ class Executors:
         """Start the calls of this turn; return when to be called again at the latest."""
         if self._inline:  # an inline call ends before any later request of its connection starts
             return 0.0
-        if self._coroutines:
-            _submit(self._start_tasks, self._coroutines, "the server's asyncio loop is closed")
+        has_tasks = bool(self._coroutines)
+        if has_tasks:
+            _submit(self._submit_tasks, self._coroutines, "the server's asyncio loop is closed")
         if self._batched:
             self._start_batched()
         if self._for_workers:
             _submit(self._start_on_workers, self._for_workers, _STOPPED)
-            self._loop.poller.takes_jobs = self._handover is not None
+            self._loop.poller.takes_jobs = type(self._handover) is _Handover
         else:
             self._workers.wake_if_stalled()
+        if has_tasks and self._loop.now_s >= self._to_asyncio_from_s:
+            self._offer_to_asyncio()
         again_s = self._after_turn()
         if self._for_workers or self._coroutines or self._batched:
             return 0.0  # Calls have come since this method began.
@@ -156,6 +185,43 @@ class Executors:
             self._hand_over(calls)
         return not calls or self._workers.submit(calls)
 
+    def _submit_tasks(self, calls: list[ServerCall]) -> bool:
+        runner = self._find_runner()
+        return runner is not None and runner.submit(calls)
+
+    def _offer_to_asyncio(self) -> None:
+        """Let the asyncio loop run the loop, and wait; only if calls for it follow each other."""
+        is_busy = self._loop.now_s - self._submitted_tasks_s < ASYNCIO_TAKEOVER_S
+        self._submitted_tasks_s = self._loop.now_s
+        last = self._last_on_asyncio()
+        is_blocked = last is not None and not last.is_over
+        if not is_busy or is_blocked or self._handover is not None:
+            return
+        runner = self._find_runner()
+        if runner is None or runner.loop.is_closed():
+            return
+        from libevrpc.server.executors.asyncio_handover import AsyncioHandover
+
+        try:
+            handover = AsyncioHandover(self._loop, runner, ASYNCIO_TAKEOVER_S)
+        except OSError:  # the process has no descriptor left, and the calls run without a handover
+            return
+        self._last_on_asyncio = weakref.ref(handover)
+        self._on_asyncio = handover
+        self._handover = handover
+        take_back = partial(self._take_back_from_asyncio, handover)
+        self._stand_by(handover.begin, ASYNCIO_TAKEOVER_S, take_back)
+
+    def _take_back_from_asyncio(self, handover: AsyncioHandover) -> None:
+        """End a handover to the asyncio loop, and run the inline calls that wait. Repeatable."""
+        self._loop.poller.at_home = True
+        self._handover = None
+        self._on_asyncio = None
+        if handover.was_recalled:
+            self._to_asyncio_from_s = self._loop.now_s + _AFTER_RECALL_S
+        handover.end()
+        self._run_inline()
+
     def _hand_over(self, calls: list[ServerCall]) -> None:
         """Let a worker run the loop with `calls`, and wait; the list then has those that wait."""
         poller = self._loop.poller
@@ -163,18 +229,26 @@ class Executors:
         poller.jobs.extend(calls)
         calls.clear()
         self._handover = handover
-        poller.at_home = False
         poller.takes_jobs = True
+        begin = partial(self._workers.submit, [handover])
+        self._stand_by(begin, TAKEOVER_S, partial(self._take_back, handover, calls))
+
+    def _stand_by(
+        self, begin: Callable[[], object], tick_s: float, take_back: Callable[[], None]
+    ) -> None:
+        """Leave the loop, `begin` a handover, wait until it is over, and `take_back` the loop."""
+        poller = self._loop.poller
+        poller.at_home = False
         try:
             poller.leave()
-            self._workers.submit([handover])
+            begin()
         except Exception:  # noqa: BLE001 - the loop is taken over, as from a worker that is late
             log_failure(log, "loop cannot be handed over loop=%s", self._loop.name)
         while True:
             try:
                 if not self._loop.on_loop():
-                    poller.stand_by(TAKEOVER_S)
-                self._take_back(handover, calls)
+                    poller.stand_by(tick_s)
+                take_back()
                 return
             except MemoryError:  # leaving now would give the loop a second owner, or lose calls
                 continue
@@ -196,6 +270,9 @@ class Executors:
                 poller.jobs.popleft()
             else:
                 poller.jobs.popleft().run()
+        self._run_inline()
+
+    def _run_inline(self) -> None:
         inline = deque(chain.from_iterable(self._inline.values()))
         self._inline.clear()
         while inline:

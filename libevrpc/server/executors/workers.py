@@ -29,7 +29,7 @@ from libevrpc.observe.failures import get_logger, log_failure
 
 log = get_logger(__name__)
 
-_HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()
+HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()
 _PATIENCE_S = 0.2
 """How long a lone call waits for the worker of the call before, which only sends its reply."""
 LONE_S = 1.0
@@ -180,7 +180,7 @@ class WorkerPool:
             if calls > 1:
                 self.note_overlap()
             is_free = self._busy < self._size or self._has_taker()
-            return _HAS_GIL and is_free and not (self._jobs or self._stopping)
+            return HAS_GIL and is_free and not (self._jobs or self._stopping)
 
     def note_overlap(self) -> None:
         """Note that there are two calls at once."""

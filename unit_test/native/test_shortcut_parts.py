@@ -1,0 +1,234 @@
+"""The C for HTTP/2, interceptors and awaited calls does what its Python does, and leaks nothing."""
+
+import asyncio
+import gc
+import itertools
+import random
+import sys
+from types import SimpleNamespace
+
+import hpack
+import pytest
+
+from libevrpc import ClientController, RpcError, RpcServer, aio
+from libevrpc.call.interception import Call, Chain
+from libevrpc.client.attempts import Attempts
+from libevrpc.protocols.events import UNARY
+from libevrpc.protocols.http2 import fields as rules
+from libevrpc.protocols.http2 import hpack as ours
+from libevrpc.protocols.http2.frames import Http2Error
+from unit_test.native.test_plane import in_python, needs_c
+from unit_test.support.rpc import ECHO, WAIT_S, echo_pb2, request
+
+pytestmark = [pytest.mark.live, needs_c]
+
+
+# -- header blocks --------------------------------------------------------------------------
+
+
+def random_text(rng):
+    alphabet = rng.choice([b"abc012-", bytes(range(256))])
+    return bytes(rng.choices(alphabet, k=rng.choice([0, 1, 5, 30, 130, 1500])))
+
+
+def damaged(rng, block):
+    data = bytearray(block)
+    for _ in range(rng.choice([0, 0, 0, 0, 1, 3]) if data else 0):
+        data[rng.randrange(len(data))] = rng.choice(
+            [0, 0x20, 0x3F, 0x7F, 0x80, 0xFF, rng.randrange(256)]
+        )
+    return bytes(data[: rng.randrange(len(data) + 1)] if rng.random() < 0.05 else data)
+
+
+def decoded(decoder, block):
+    try:
+        found = decoder.decode(block)
+    except Http2Error as error:
+        return str(error), error.code
+    return found, decoder.decoded_bytes, decoder.plausible_bytes, decoder.fields, decoder.used_bytes
+
+
+def test_header_blocks_are_decoded_as_in_python():
+    rng, outcomes = random.Random(1), set()
+    for _ in range(400):
+        encoder, bytes_max = hpack.Encoder(), rng.choice([2000, 1 << 20])
+        in_c, reference = (
+            ours.HeaderDecoder(bytes_max),
+            in_python(ours.__file__).HeaderDecoder(bytes_max),
+        )
+        known = [(b":path", b"/a/B")]
+        for _ in range(8):
+            if rng.random() < 0.1:
+                encoder.header_table_size = rng.choice([0, 100, 4096])
+            known.append((random_text(rng), random_text(rng), rng.random() < 0.2))
+            block = damaged(rng, encoder.encode(rng.choices(known, k=4), rng.random() < 0.7))
+            expected = decoded(reference, block)
+            assert decoded(in_c, block) == expected, block
+            outcomes.add(expected[0][:35] if len(expected) == 2 else "valid")
+            if len(expected) == 2:
+                break
+    assert len(outcomes) >= 7, outcomes
+
+
+def test_malformed_fields_are_found_as_in_python():
+    rng, faults = random.Random(2), set()
+    names = ":method", ":scheme", ":path", ":status", "te", "content-length", "A", "upgrade", "x"
+    values = "", "1", "trailers", "a\nb", "\r", "\0", "\xff"
+    for _ in range(3000):
+        fields = [(":method", "POST"), (":scheme", "http"), (":path", "/")][: rng.choice([0, 3, 3])]
+        fields += [(rng.choice(names), rng.choice(values)) for _ in range(rng.randrange(3))]
+        given = rng.choice(list(rules.Section)), fields, rng.choice([0, 10**6])
+        faults.add(expected := rules.malformation.__wrapped__(*given))
+        assert rules.malformation(*given) == expected
+    assert len(faults) >= 10
+
+
+# -- interceptors ---------------------------------------------------------------------------
+
+
+def interceptor_that(acts, name, log):
+    def interceptor(call):
+        log.append(f"{name} before")
+        if acts == "refuses":
+            raise KeyError(name)
+        if acts in ("answers", "answers and yields"):
+            call.response = name
+        if acts in ("answers", "returns"):
+            return
+        try:
+            yield
+            if acts == "repeats":
+                yield
+        except BaseException as error:
+            log.append(f"{name} {error!r}")
+            if acts != "catches":
+                raise
+        log.append(f"{name} after")
+        if acts == "raises":
+            raise KeyError(name)
+
+    return interceptor
+
+
+def through_chain(acts, repeatable, failing_check, steps):
+    """Return all that interceptors and caller observe of one call."""
+    log = []
+    init, enter, leave = steps
+    chain = Chain([interceptor_that(each, number, log) for number, each in enumerate(acts)])
+    call = Call.__new__(Call)
+    method = SimpleNamespace(service="S", method="M", streams=UNARY)
+    init(call, "client", method, "request", {}, 5.0, None, repeatable)
+    log.append(repr([getattr(call, name) for name in Call.__slots__]))
+    checks = itertools.count()
+
+    def check():
+        if next(checks) == failing_check:
+            raise ValueError("check")
+
+    try:
+        again = True
+        while again:
+            try:
+                log.append(enter(chain, call))
+            except Exception as error:  # noqa: BLE001 - it goes to the interceptors
+                again = leave(chain, call, error, check)
+            else:
+                again = leave(chain, call, None, check)
+    except Exception as error:  # noqa: BLE001 - it is compared
+        log.append(repr(error))
+    return [*log, call.response, len(call.entered), call.repeats_left]
+
+
+def test_interceptors_are_driven_as_in_python():
+    kinds = "yields", "refuses", "answers", "answers and yields", "returns", "repeats", "raises"
+    in_c = Call.__init__, Chain.enter, Chain.leave
+    references = [each.__wrapped__ for each in in_c]
+    chains = itertools.product((*kinds, "catches"), repeat=3)
+    for case in itertools.product(chains, (False, True), (None, 0, 1)):
+        assert through_chain(*case, in_c) == through_chain(*case, references), case
+
+
+# -- awaited calls --------------------------------------------------------------------------
+
+
+async def echo(message, controller):
+    if message.request == "fail":
+        raise RpcError.from_errno(2001, "as asked")
+    if message.request == "wait":
+        await asyncio.sleep(0)
+    return echo_pb2.EchoResponse(response=message.request)
+
+
+def passing(call):
+    yield
+
+
+def with_stub(wire, interceptors, use):
+    async def main():
+        server = RpcServer("127.0.0.1:0", asyncio_reads=True, interceptors=interceptors, threads=1)
+        server.add_service({"Echo": echo}, ECHO)
+        async with server, aio.RpcClient(server.address, **settings) as client:
+            return await use(client.stub(ECHO).Echo)
+
+    settings = {"wire": wire, "interceptors": interceptors, "timeout_s": WAIT_S}
+    return asyncio.run(main())
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+@pytest.mark.parametrize("interceptors", [[], [passing]], ids=["plain", "intercepted"])
+def test_an_awaited_call_that_succeeds_needs_no_attempts(monkeypatch, wire, interceptors):
+    async def use(method):
+        await method(request("connects"))
+        monkeypatch.setattr(Attempts, "__init__", None)
+        controller, metadata = ClientController(), {"tenant": "blue"}
+        for options in ({}, {"metadata": metadata}, {"controller": controller}):
+            assert (await method(request("a"), **options)).response == "a"
+        assert controller.peer.startswith("127.0.0.1:")
+        assert (controller.latency_s > 0, metadata) == (True, {"tenant": "blue"})
+
+    with_stub(wire, interceptors, use)
+
+
+def test_an_interceptor_changes_neither_the_callers_metadata_nor_later_calls():
+    seen = []
+
+    def add(call):
+        if call.side == "client":
+            seen.append(dict(call.metadata))
+            call.metadata["added"] = "1"
+        yield
+
+    async def use(method):
+        metadata = {"tenant": "blue"}
+        for options in ({}, {}, {"metadata": metadata}, {"metadata": metadata}, {}):
+            await method(request("a"), **options)
+
+    with_stub("prpc", [add], use)
+    assert seen == [{}, {}, {"tenant": "blue"}, {"tenant": "blue"}, {}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+@pytest.mark.parametrize("interceptors", [[], [passing]], ids=["plain", "intercepted"])
+def test_awaited_calls_leak_nothing(wire, interceptors):
+    numbers = itertools.count()
+
+    async def counts(method):
+        for _ in range(150):
+            await method(request("a"), metadata={"trace": f"{next(numbers)}"})
+            await method(request("wait"))
+        calls = [asyncio.create_task(method(request(text))) for text in ("a", "fail", "wait") * 60]
+        await asyncio.sleep(0)
+        for each in calls[::2]:
+            each.cancel()
+        await asyncio.gather(*calls, return_exceptions=True)
+        del calls, each
+        await method(request("a"))
+        gc.collect()
+        return sys.getallocatedblocks(), *map(sys.getrefcount, (None, True, False, 0, b""))
+
+    async def use(method):
+        return [await counts(method) for _ in range(8)]
+
+    for series in zip(*with_stub(wire, interceptors, use), strict=True):
+        assert min(abs(after - before) for before, after in itertools.pairwise(series)) < 50

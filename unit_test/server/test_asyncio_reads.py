@@ -1,0 +1,361 @@
+"""With `asyncio_reads`, the asyncio loop runs a pool thread's loop, which never depends on it."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import sys
+import threading
+
+import pytest
+import uvloop
+
+from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio, inline
+from libevrpc.net.eventloop import EventLoop, on_any_loop
+from libevrpc.net.transport import Transport
+from libevrpc.server.connection.session import Session
+from libevrpc.server.executors import asyncio_handover, executors, workers
+from libevrpc.server.executors.coroutines import CoroutineRunner
+from unit_test.support.http2 import Peer
+from unit_test.support.rpc import WAIT_S, Raw, pool_of, wait_until
+
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.skipif(not workers.HAS_GIL, reason="without the GIL, no loop is handed over"),
+]
+
+NEVER_S = 10 * WAIT_S
+"""A tick after which no test is still waiting: what works with it needs no takeover."""
+
+
+class Service:
+    def __init__(self):
+        self.entered = threading.Event()
+        self.release = threading.Event()
+
+    async def echo(self, value=None):
+        return value
+
+    async def block(self):
+        self.entered.set()
+        return self.release.wait(WAIT_S)
+
+    async def wait(self):
+        await asyncio.Event().wait()
+
+    async def owns_a_loop(self):
+        return on_any_loop()
+
+    def plain(self):
+        return threading.current_thread().name
+
+    @inline
+    def quick(self):
+        return threading.current_thread().name
+
+
+class Site(contextlib.ExitStack):
+    def __init__(self, wire="prpc", **settings):
+        super().__init__()
+        self.service = Service()
+        settings = {"threads": 1, "asyncio_reads": True, "drain_s": 0} | settings
+        self.server = RpcServer("127.0.0.1:0", **settings)
+        self.server.add_object(self.service)
+        self.enter_context(self.server)
+        self.client = self.enter_context(RpcClient(self.server.address, wire=wire))
+        self.callback(self.service.release.set)
+        self.loop = pool_of(self.server)[0].loop
+
+    def call(self, method, *arguments, **options):
+        return self.client.call(f"Service.{method}", *arguments, **{"timeout_s": WAIT_S} | options)
+
+    def hand_over(self):
+        wait_until(lambda: self.call("echo", 1) and not self.loop.poller.at_home)
+
+
+@pytest.fixture
+def no_takeover(monkeypatch):
+    monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", NEVER_S)
+
+
+@pytest.fixture
+def readers(monkeypatch):
+    """Give the names of the threads that have read requests."""
+    names = []
+    on_bytes = Session.on_bytes
+
+    def spy(session, data):
+        names.append(threading.current_thread().name)
+        on_bytes(session, data)
+
+    monkeypatch.setattr(Session, "on_bytes", spy)
+    return names
+
+
+def connect(raw):
+    """Wait for the answer to a heartbeat."""
+    raw.ping()
+    assert raw.reply().error_code == 0
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
+def test_a_busy_asyncio_loop_reads_its_requests(no_takeover, readers, wire):
+    with Site(wire) as site:
+        site.hand_over()
+        site.call("echo", 0)
+        readers.clear()
+        assert [site.call("echo", number) for number in range(50)] == list(range(50))
+        assert set(readers) == {"libevrpc-asyncio"}
+
+
+def test_without_the_setting_it_reads_nothing(no_takeover, readers):
+    with Site(asyncio_reads=False) as site:
+        assert [site.call("echo", number) for number in range(50)] == list(range(50))
+        assert set(readers) == {"libevrpc-loop-0"}
+
+
+def test_calls_with_long_pauses_move_no_loop(monkeypatch, readers):
+    monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", 0.0)
+    monkeypatch.setattr(EventLoop, "duplicate_epoll", None)
+    with Site() as site:
+        assert [site.call("echo", number) for number in range(5)] == list(range(5))
+        assert site.loop.poller.ticket == 0
+
+
+def test_an_idle_server_gets_its_loop_back_and_keeps_no_descriptor():
+    with Site() as site:
+        site.call("echo")
+        descriptors = len(os.listdir("/proc/self/fd"))
+        for _ in range(3):
+            site.hand_over()
+            wait_until(lambda: site.loop.poller.at_home)
+        wait_until(lambda: len(os.listdir("/proc/self/fd")) == descriptors)
+
+
+def test_a_handler_does_not_own_the_loop(no_takeover):
+    with Site() as site:
+        site.hand_over()
+        assert site.call("owns_a_loop") is False
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+def test_all_else_goes_on_while_a_handler_blocks_the_asyncio_loop(monkeypatch, wire):
+    monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", 0.2)
+    with Site(wire) as site:
+        site.hand_over()
+        blocked = site.client.future("Service.block", timeout_s=WAIT_S)
+        assert site.service.entered.wait(WAIT_S)
+        with contextlib.closing(Raw(site.server.address)) as raw:
+            connect(raw)
+            for number in range(3):  # these must not lead to another handover
+                raw.call("Service.echo", b"[]", number, content_type=1, timeout_ms=5)
+                assert raw.reply().error_code == 1008
+        with contextlib.closing(Peer(Raw(site.server.address).sock)) as peer:
+            peer.begin("GET", "/health")
+            assert peer.answer()[0] == 200
+        assert site.call("plain").startswith("libevrpc-work-")
+        assert not blocked.done()
+        site.service.release.set()
+        assert blocked.result() is True
+
+
+def test_a_blocked_asyncio_loop_gets_no_further_handover(monkeypatch):
+    monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", 0.2)
+    with Site() as site:
+        site.hand_over()
+        site.client.future("Service.block")
+        assert site.service.entered.wait(WAIT_S)
+        wait_until(lambda: site.loop.poller.at_home)
+        ticket = site.loop.poller.ticket
+        for _ in range(5):
+            site.client.future("Service.echo")
+            site.call("quick")
+        assert site.loop.poller.ticket == ticket
+
+
+def send_together(raw, *methods):
+    """Send requests in one packet; their ids are their places."""
+    frames = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(raw, "send", frames.append)
+        for number, method in enumerate(methods):
+            raw.call(f"Service.{method}", b"[]", number, content_type=1)
+    raw.send(b"".join(frames))
+
+
+def test_the_replies_of_one_turn_share_a_send_unless_handlers_are_slow(no_takeover, monkeypatch):
+    held = []
+    uncork = Transport.uncork
+    monkeypatch.setattr(
+        Transport, "uncork", lambda self: held.append(len(self.held)) or uncork(self)
+    )
+
+    def count_held():
+        held.clear()
+        send_together(raw, *["echo"] * 8)
+        assert [raw.reply().correlation_id for _ in range(8)] == list(range(8))
+        site.call("echo")  # it follows the measurement of those eight
+        return max(held)
+
+    with Site() as site, contextlib.closing(Raw(site.server.address)) as raw:
+        connect(raw)
+        site.hand_over()
+        site.call("echo")
+        monkeypatch.setattr(asyncio_handover, "FAST_HANDLER_S", 0.0)
+        assert [count_held(), count_held()] == [8, 0]
+        monkeypatch.setattr(asyncio_handover, "FAST_HANDLER_S", WAIT_S)
+        assert [count_held(), count_held()] == [0, 8]
+
+
+def test_a_held_reply_is_sent_although_the_next_handler_blocks(monkeypatch):
+    monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", 0.2)
+    with Site() as site, contextlib.closing(Raw(site.server.address)) as raw:
+        connect(raw)
+        site.hand_over()
+        site.call("echo")
+        send_together(raw, "echo", "block")
+        raw.sock.settimeout(WAIT_S / 4)
+        assert raw.reply().correlation_id == 0
+
+
+def test_timers_and_jobs_need_neither_a_request_nor_a_takeover(no_takeover):
+    with Site() as site, contextlib.closing(Raw(site.server.address)) as raw:
+        site.hand_over()
+        for timeout_ms in (NEVER_S * 1000, 20, 10):
+            raw.call("Service.wait", b"[]", content_type=1, timeout_ms=int(timeout_ms))
+        assert [raw.reply().error_code for _ in range(2)] == [1008, 1008]
+        ran = threading.Event()
+        site.loop.post(lambda: site.loop.post(ran.set))
+        assert ran.wait(WAIT_S)
+        assert not site.loop.poller.at_home
+
+
+def test_other_handlers_keep_their_threads(no_takeover):
+    with Site() as site:
+        site.hand_over()
+        for _ in range(20):  # the method becomes a fast one
+            assert site.call("plain").startswith("libevrpc-work-")
+        assert not site.loop.poller.at_home
+        assert site.call("quick") == "libevrpc-loop-0"
+
+
+def test_inline_calls_among_async_ones_do_not_move_the_loop_each_time(no_takeover, monkeypatch):
+    monkeypatch.setattr(executors, "_AFTER_RECALL_S", NEVER_S)
+    with Site() as site:
+        site.hand_over()
+        site.call("quick")
+        ticket = site.loop.poller.ticket
+        for number in range(20):
+            assert site.call("echo", number) == number
+        assert site.loop.poller.ticket == ticket
+
+
+def test_a_stop_finishes_the_calls_without_a_takeover(no_takeover):
+    with Site() as site:
+        site.hand_over()
+        waiting = site.client.future("Service.wait", timeout_s=0.3)
+        wait_until(lambda: site.server.statistics().in_flight)
+        site.server.stop(WAIT_S)
+        assert waiting.exception().code is StatusCode.DEADLINE_EXCEEDED
+    assert not [each for each in threading.enumerate() if each.name.startswith("libevrpc-loop")]
+
+
+def test_calls_run_without_a_spare_descriptor(no_takeover, monkeypatch, caplog):
+    def fail(loop):
+        raise OSError(24, "Too many open files")
+
+    monkeypatch.setattr(EventLoop, "duplicate_epoll", fail)
+    with Site() as site:
+        assert [site.call("echo", number) for number in range(5)] == list(range(5))
+    assert not caplog.records
+
+
+# -- the program's own loop -----------------------------------------------------------------
+
+
+@pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def own(request):
+    """Give a server on a loop of the main thread, which runs only within `own.run`."""
+
+    def run(method, *arguments):
+        async def call():
+            async with aio.RpcClient(server.address, timeout_s=WAIT_S) as client:
+                while pool_of(server)[0].loop.poller.at_home:
+                    await client.call("Service.echo")
+                return await client.call(f"Service.{method}", *arguments)
+
+        return loop.run_until_complete(call())
+
+    loop = request.param()
+    server = RpcServer("127.0.0.1:0", threads=1, asyncio_reads=True, drain_s=0)
+    server.add_object(Service())
+    loop.run_until_complete(server.__aenter__())
+    server.loop, server.call = loop, run
+    yield server
+    if loop.is_closed():
+        server.stop()
+    else:
+        loop.run_until_complete(server.stop_async())
+        loop.close()
+
+
+def test_a_loop_that_stops_or_closes_leaves_the_other_calls_alone(own):
+    assert own.call("echo", 7) == 7
+    with RpcClient(own.address, timeout_s=WAIT_S, retries_max=0) as client:
+        assert client.call("Service.quick") == "libevrpc-loop-0"
+        own.loop.close()
+        for _ in range(3):
+            with pytest.raises(RpcError, match="asyncio loop is closed"):
+                client.call("Service.echo")
+
+
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
+def test_what_a_signal_handler_raises_within_a_turn_reaches_the_program(no_takeover, own, kind):
+    def interrupt():
+        raise kind
+
+    own.call("echo")
+    pool_of(own)[0].loop.post(interrupt)
+    with pytest.raises(kind):
+        own.loop.run_forever()
+    with RpcClient(own.address, timeout_s=WAIT_S) as client:
+        assert client.call("Service.quick") == "libevrpc-loop-0"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the eager tasks of Python 3.12")
+def test_an_eager_task_factory_runs_no_handler_within_a_turn(no_takeover, own):
+    def factory(loop, coroutine, context=None, **ignored):
+        return asyncio.Task(coroutine, loop=loop, context=context, eager_start=True)
+
+    own.loop.set_task_factory(factory)
+    assert own.call("owns_a_loop") is False
+
+
+def test_a_task_factory_that_fails_ends_the_call(no_takeover, own):
+    def factory(loop, coroutine, **options):
+        if coroutine.__name__ == "run_async" and not pool_of(own)[0].loop.poller.at_home:
+            coroutine.close()
+            raise KeyError("no task")
+        return asyncio.Task(coroutine, loop=loop, **options)
+
+    own.loop.set_task_factory(factory)
+    logging.disable()  # a record would keep the loop alive
+    try:
+        with pytest.raises(RpcError, match="KeyError: 'no task'"):
+            own.call("echo")
+    finally:
+        logging.disable(logging.NOTSET)
+
+
+@pytest.mark.parametrize("method", ["echo", "wait"])
+def test_no_task_is_kept_after_its_call(monkeypatch, method):
+    runners = []
+    init = CoroutineRunner.__init__
+    monkeypatch.setattr(CoroutineRunner, "__init__", lambda *a: runners.append(a[0]) or init(*a))
+    with Site() as site:
+        for count in (1, 1, 20, 20):
+            for each in [
+                site.client.future(f"Service.{method}", timeout_s=0.05) for _ in range(count)
+            ]:
+                each.exception()
+        wait_until(lambda: not runners[0].tasks)
