@@ -17,8 +17,8 @@ their own, on loopback; each reply is checked. The figures of `stream` are for o
 of open streams are for the whole life of one, with two echoes.
 
 Only the servers tune malloc for long messages. LIBEVRPC_CLIENT_KEEP_FREED_BYTES=64MiB tunes the
-client too, and LIBEVRPC_SERVER_KEEP_FREED_BYTES=0 leaves the servers untuned. Other settings come from
-the environment too, such as LIBEVRPC_SERVER_ASYNCIO_READS=true.
+client too, and LIBEVRPC_SERVER_KEEP_FREED_BYTES=0 leaves the servers untuned.
+Other settings come from the environment too, such as LIBEVRPC_SERVER_ASYNCIO_READS=true.
 
 Processor time is user and system time of all threads. The rungs take turns, and a ratio is the
 median of the ratios within each round. All processes share one core unless `--apart` is given.

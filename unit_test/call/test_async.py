@@ -1,13 +1,15 @@
 """`async def` handlers, and the client for asyncio."""
 
 import asyncio
+import contextlib
+import queue
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from libevrpc import RpcError, RpcServer, UsageError, aio, testing
+from libevrpc import RpcError, RpcServer, StatusCode, UsageError, aio, testing
 from unit_test.support.rpc import WAIT_S, wait_until
 from unit_test.support.streams import KINDS, AsyncKinds, message
 
@@ -131,3 +133,24 @@ def test_a_one_way_call_keeps_its_deadline_after_its_client_has_left(rpc_serve):
     served.client.stub(KINDS).One.oneway(message(b"wait"), timeout_s=1.0)
     served.client.close()
     assert handler.ended.get(timeout=WAIT_S) is True
+
+
+def test_an_interceptor_sees_the_cancellation_that_a_handler_has_swallowed(rpc_serve):
+    class Stubborn:
+        async def work(self):
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            return "too late"
+
+    def interceptor(call):
+        try:
+            yield
+        except RpcError as error:
+            seen.put((error.code, call.answered))
+            raise
+
+    seen = queue.SimpleQueue()
+    served = rpc_serve(Stubborn(), interceptors=[interceptor])
+    with pytest.raises(RpcError):
+        served.client.call("Stubborn.work", timeout_s=0.5)
+    assert seen.get(timeout=WAIT_S) == (StatusCode.DEADLINE_EXCEEDED, False)

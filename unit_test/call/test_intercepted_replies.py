@@ -368,3 +368,18 @@ def test_interceptors_add_no_run_of_a_serializer(rpc_serve):
         source = typed(list[Price], lambda: [Price(amount=1)])
         rpc_serve(source, interceptors=interceptors).client.call("Source.get")
     assert runs[0] == runs[1]
+
+
+def test_a_response_without_visible_parts_fails_if_an_interceptor_makes_it_unreadable(rpc_serve):
+    class Files:
+        def read(self):
+            return memoryview(b"content")
+
+    def interceptor(call):
+        try:
+            yield
+        finally:
+            call.response.release()
+
+    with pytest.raises(RpcError, match="released"):
+        rpc_serve(Files(), interceptors=[interceptor]).client.call("Files.read")

@@ -481,15 +481,19 @@ def test_what_programs_observe_beside_the_calls_is_as_on_grpcio(run):
     program = """
         import logging, queue, threading
         logging.basicConfig(level=logging.INFO, stream=sys.stdout)
-        ends, hold = queue.SimpleQueue(), threading.Event()
+        ends, hold, cancelled = queue.SimpleQueue(), threading.Event(), threading.Event()
 
         def read(requests):
-            ends.put([*requests])
+            try:
+                ends.put([*requests])
+            except grpc.RpcError:
+                ends.put("error")
 
         def answer_early(requests, context):
             if next(requests) == b"hold":
-                hold.wait(10)
-            threading.Thread(target=read, args=[requests]).start()
+                context.add_callback(lambda: cancelled.set())
+                cancelled.wait(10)
+            threading.Timer(0.2, read, [requests]).start()
             return b""
 
         def requests(first):
@@ -501,13 +505,13 @@ def test_what_programs_observe_beside_the_calls_is_as_on_grpcio(run):
             method = c.stream_unary("/t.T/M")
             method(requests(b""))
             print(ends.get(timeout=10))
-            print("Deadline Exceeded" in method.future(requests(b"hold"), timeout=0.1).details())
+            print("Deadline Exceeded" in method.future(requests(b"hold"), timeout=1).details())
+            print(ends.get(timeout=10))
             (future := method.future(requests(b"hold"))).cancel()
             print(future.details())
-            threading.excepthook = lambda _: None
             hold.set()
         server.stop(None).wait()
         """
     theirs = run(HELPERS, "import grpc.experimental", program, command=())[0]
-    assert theirs == ["[]", "True", "Locally", "cancelled", "by", "application!"]
+    assert theirs == ["[]", "True", "error", "Locally", "cancelled", "by", "application!"]
     assert run(HELPERS, "import grpc.experimental", program) == (theirs, "")

@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import logging
 import os
+import queue
 import sys
 import threading
+from types import SimpleNamespace
 
 import pytest
 import uvloop
@@ -75,7 +77,10 @@ class Site(contextlib.ExitStack):
 
 @pytest.fixture
 def no_takeover(monkeypatch):
+    init = asyncio_handover.AsyncioHandover.__init__
     monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", NEVER_S)
+    # With that tick, every timer would count as near, and no turn would take the short way.
+    monkeypatch.setattr(asyncio_handover.AsyncioHandover, "__init__", lambda *a: init(*a[:3], 0.25))
 
 
 @pytest.fixture
@@ -173,13 +178,13 @@ def test_a_blocked_asyncio_loop_gets_no_further_handover(monkeypatch):
         assert site.loop.poller.ticket == ticket
 
 
-def send_together(raw, *methods):
+def send_together(raw, *methods, service="Service"):
     """Send requests in one packet; their ids are their places."""
     frames = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(raw, "send", frames.append)
         for number, method in enumerate(methods):
-            raw.call(f"Service.{method}", b"[]", number, content_type=1)
+            raw.call(f"{service}.{method}", b"[]", number, content_type=1)
     raw.send(b"".join(frames))
 
 
@@ -219,15 +224,47 @@ def test_a_held_reply_is_sent_although_the_next_handler_blocks(monkeypatch):
 
 
 def test_timers_and_jobs_need_neither_a_request_nor_a_takeover(no_takeover):
-    with Site() as site, contextlib.closing(Raw(site.server.address)) as raw:
+    def set_timers():
+        loop.call_at(loop.now_s + 0.4, lambda: ran.put("later"))
+        loop.post(lambda: loop.call_at(loop.now_s + 0.01, lambda: ran.put("sooner")))
+
+    with Site() as site:
+        loop, ran = site.loop, queue.SimpleQueue()
         site.hand_over()
-        for timeout_ms in (NEVER_S * 1000, 20, 10):
-            raw.call("Service.wait", b"[]", content_type=1, timeout_ms=int(timeout_ms))
-        assert [raw.reply().error_code for _ in range(2)] == [1008, 1008]
-        ran = threading.Event()
-        site.loop.post(lambda: site.loop.post(ran.set))
-        assert ran.wait(WAIT_S)
-        assert not site.loop.poller.at_home
+        site.client.close()
+        wait_until(lambda: not site.server.statistics().connections)
+        loop.post(set_timers)
+        assert {ran.get(timeout=WAIT_S) for _ in range(2)} == {"sooner", "later"}
+        assert not loop.poller.at_home
+
+
+def test_the_hook_of_a_loop_follows_each_turn(no_takeover):
+    with Site() as site:
+        turns = []
+        site.hand_over()
+        site.loop.post(lambda: site.loop.call_after_turns(lambda: turns.append(None) or NEVER_S))
+        wait_until(lambda: turns)
+        for _ in range(30):
+            site.call("echo")
+        assert len(turns) > 30
+
+
+def test_an_inline_call_ends_before_a_later_async_one_starts(no_takeover):
+    async def second():
+        order.append("async")
+
+    def first():
+        threading.Event().wait(0.05)
+        order.append("inline")
+
+    with Site(inline_warn_s=WAIT_S) as site, contextlib.closing(Raw(site.server.address)) as raw:
+        order = []
+        site.server.add_object(SimpleNamespace(first=first, second=second), "Two", inline=["first"])
+        connect(raw)
+        site.hand_over()
+        send_together(raw, "first", "second", service="Two")
+        wait_until(lambda: len(order) == 2)
+        assert order == ["inline", "async"]
 
 
 def test_other_handlers_keep_their_threads(no_takeover):
@@ -299,14 +336,17 @@ def own(request):
         loop.close()
 
 
-def test_a_loop_that_stops_or_closes_leaves_the_other_calls_alone(own):
+def test_a_loop_that_stops_or_closes_leaves_the_other_calls_alone(own, monkeypatch):
+    monkeypatch.setattr(executors, "_AFTER_RECALL_S", 0.0)
     assert own.call("echo", 7) == 7
     with RpcClient(own.address, timeout_s=WAIT_S, retries_max=0) as client:
         assert client.call("Service.quick") == "libevrpc-loop-0"
         own.loop.close()
-        for _ in range(3):
+        ticket = pool_of(own)[0].loop.poller.ticket
+        for _ in range(20):
             with pytest.raises(RpcError, match="asyncio loop is closed"):
                 client.call("Service.echo")
+        assert pool_of(own)[0].loop.poller.ticket == ticket
 
 
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])

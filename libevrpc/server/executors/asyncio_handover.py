@@ -74,9 +74,8 @@ class AsyncioHandover:
         self._post(self._watch)
 
     def recall(self) -> None:
-        """Give the loop back after this turn."""
+        """Give the loop back after this turn, which the caller has interrupted."""
         self.was_recalled = True
-        self.poller.interrupted = True
 
     def uncork_after_calls(self, transport: Transport) -> None:
         """Uncork a transport once the tasks of this turn have made their first steps."""

@@ -235,3 +235,16 @@ def test_datadog_finds_the_status_in_the_repr_of_an_asyncio_call():
     with serving(grpc, M=handler("stream_stream", fail_soon)) as site:
         found = same(lambda library: run(status_in_repr(library, site.address)))
     assert found == [("NOT_FOUND", ""), ("", "gone")]
+
+
+def test_the_error_of_a_blocking_call_runs_a_callback_at_once():
+    def program(library):
+        seen = []
+        with connect(library, "127.0.0.1:1") as channel:
+            try:
+                channel.unary_unary("/t.T/M")(b"", timeout=-1)
+            except grpc.RpcError as error:
+                error.add_done_callback(lambda _: seen.append(threading.current_thread()))
+        return seen
+
+    assert same(program) == [threading.current_thread()]
