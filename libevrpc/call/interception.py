@@ -18,7 +18,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
-from types import AsyncGeneratorType, GeneratorType
+from functools import partial
+from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
 from typing import Any, Literal
 
 from libevrpc.errors import UsageError
@@ -134,12 +135,13 @@ def is_generator(function: Callable[..., Any]) -> bool:
     return yields and _has_code(plain)
 
 
-def _always_makes_generator(function: Callable[..., Any]) -> bool:
+def _always_makes_generator(function: Any) -> bool:
     """Return True if calling a function or an object runs no code, and makes a plain generator."""
-    return any(
-        inspect.isgeneratorfunction(each) and _has_code(each)
-        for each in (function, type(function).__call__)
-    )
+    # The types are exact, since a proxy such as wrapt's looks like the function that it wraps.
+    while type(function) in (partial, MethodType):
+        function = getattr(function, "func" if type(function) is partial else "__func__")
+    code_owner = function if type(function) is FunctionType else type(function).__call__
+    return type(code_owner) is FunctionType and inspect.isgeneratorfunction(code_owner)
 
 
 def _has_code(function: object) -> bool:

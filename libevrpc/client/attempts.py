@@ -531,8 +531,10 @@ class Attempts:
 
     # -- the end ------------------------------------------------------------------------
 
-    def finish(self, reply: Reply, now_s: float) -> Any:
+    def finish(self, reply: Reply, now_s: float, parse_error: Exception | None = None) -> Any:
         """End the call with a reply, and return its response.
+
+        `parse_error` is what the parser has raised for this reply, if it has run already.
 
         Raises:
             RpcError: 2002, the reply cannot be decoded.
@@ -544,6 +546,8 @@ class Attempts:
                 self._log.on_no_reply("")
             return None
         try:
+            if parse_error is not None:
+                raise parse_error
             if reply.compress_type:
                 limit = options.settings.inflated_bytes_max
                 payload = decompress(reply.compress_type, payload, limit)

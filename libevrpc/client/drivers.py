@@ -173,6 +173,7 @@ class LoopDriver:
 
     Attributes:
         attempts: None while C makes a first try, which needs them only if it fails; see `tries`.
+        parse_error: what the parser has raised for the reply of that try.
         unclaimed: has `on_end`. Popping is atomic, and the thread that pops it ends the call.
         running: the tries that are in flight.
     """
@@ -182,6 +183,7 @@ class LoopDriver:
         "attempts",
         "options",
         "own_loop",
+        "parse_error",
         "pauses",
         "payload",
         "running",
@@ -198,6 +200,7 @@ class LoopDriver:
         self.own_loop = loop
         self.started_s = monotonic_s()
         self.attempts: Attempts | None = None
+        self.parse_error: Exception | None = None
         self.unclaimed = [on_end]
         self.running: dict[ClientCall, ClientConnection] = {}
         self.pauses: tuple[_Pause, ...] = ()  # a hedged call can have two
@@ -363,11 +366,13 @@ class LoopDriver:
 
     def _decoded(self, reply: Reply, now_s: float) -> tuple[Any, RpcError | None]:
         try:
-            return self.tries().finish(reply, now_s), None
+            return self.tries().finish(reply, now_s, self.parse_error), None
         except RpcError as error:
             return None, error.with_traceback(None)
         except Exception as exc:  # noqa: BLE001 - it is logged
             return None, self._unexpected(exc)
+        finally:
+            self.parse_error = None  # its traceback now refers to this object
 
     def fail_unexpectedly(self, exc: Exception) -> None:
         """End the call after an exception that is no `RpcError`."""

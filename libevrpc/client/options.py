@@ -144,8 +144,8 @@ class CallOptions:
         """Compute `needs_attempts`. Call this after changing an option that it reads.
 
         Without that flag a call takes the shortcut: `Attempts` does not prepare its request, and C
-        makes the first try of a blocking call. So each option that C lacks must be listed here,
-        which unit_test/client/test_shortcut.py checks.
+        makes the first try. So each option that C lacks must be listed here, which
+        unit_test/client/test_shortcut.py checks.
         """
         settings = self.settings
         controller = self.controller

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from libevrpc.errors import RpcError, StatusCode
 
 _PUSHBACK = "grpc-retry-pushback-ms"
-_TOKEN = 1000
+_PARTS_PER_TOKEN = 1000
 _JITTER = 0.2
 """The share by which a delay may be longer or shorter, so that clients do not return together."""
 
@@ -23,8 +23,8 @@ class RetryThrottle:
     """
 
     def __init__(self, tokens_max: int, ratio: float) -> None:
-        self._max = tokens_max * _TOKEN
-        self._earned = int(round(ratio * _TOKEN, 6))
+        self._max = tokens_max * _PARTS_PER_TOKEN
+        self._earned = int(round(ratio * _PARTS_PER_TOKEN, 6))
         self._left = self._max
 
     def count_success(self) -> None:
@@ -33,7 +33,7 @@ class RetryThrottle:
 
     def count_failure(self) -> bool:
         """Count a try with a retryable status; return True if it may be retried."""
-        self._left = max(self._left - _TOKEN, 0)
+        self._left = max(self._left - _PARTS_PER_TOKEN, 0)
         return self._left > self._max // 2
 
 

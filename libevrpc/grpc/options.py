@@ -16,6 +16,9 @@ Options = Iterable[tuple[str | bytes, Any]]
 RECEIVE_BYTES_MAX = 4 * MIB
 """GRPC_DEFAULT_MAX_RECV_MESSAGE_LENGTH."""
 
+_HARD_METADATA_BYTES = 16 * KIB
+"""The least default of `absolute_max_metadata_size`, by channel_arg_names.h of gRPC."""
+
 
 class UnservedError(ConfigError):
     """An argument is invalid, or asks for what only grpcio has. `install` leaves it to grpcio."""
@@ -63,7 +66,7 @@ class OptionReader:
     def metadata_bytes_max(self) -> int | None:
         """Take the limits of metadata, and return the larger, up to which grpcio accepts some."""
         given = map(self.number, ("max_metadata_size", "absolute_max_metadata_size"))
-        sizes = [size for size in given if size is not None]
+        sizes = [size for size in given if size is not None and size >= 0]
         return min(max(KIB, *sizes), FRAME_BYTES_MAX) if sizes else None
 
     def take_compression(self) -> int | None:
@@ -91,3 +94,14 @@ def too_long(size: int, bytes_max: int, direction: str, errno: Errno | None = No
 
 def _text(value: Any) -> Any:
     return value.decode() if isinstance(value, bytes) else value
+
+
+def with_hard_limit(options: Options | None) -> list[Any]:
+    """Add grpcio's default of the hard limit on metadata to options that have the soft one.
+
+    grpcio refuses only some of the calls between the two. The first of two equal options counts.
+    """
+    given = list(options or ())
+    if any(each[0] == "grpc.max_metadata_size" for each in given):
+        given.append(("grpc.absolute_max_metadata_size", _HARD_METADATA_BYTES))
+    return given

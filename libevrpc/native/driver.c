@@ -128,7 +128,7 @@ static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, 
 }
 
 /* As `Attempts.after` and the decoding of `finish`; NULL without an exception unless the reply is a plain result. */
-static PyObject *response_of(PyObject *options, PyObject *call) {
+static PyObject *response_of(PyObject *options, PyObject *call, PyObject *driver) {
   PyObject *reply = GET(call, reply);
   PyObject *spec = GET(options, spec);
   PyObject *router = GET(options, router);
@@ -141,7 +141,9 @@ static PyObject *response_of(PyObject *options, PyObject *call) {
   PyObject *parse = GET(spec, from_string) == Py_None ? GET(spec, parse) : GET(spec, from_string);
   PyObject *response = call_function(parse, GET(reply, payload), NULL);
   if (!response) {
-    if (!forgiven()) FINALLY(DO(released, router, endpoint, GET(call, started_s)));
+    bool is_programs = driver && GET(spec, from_string) == Py_None && PyErr_ExceptionMatches(PyExc_Exception);
+    if (is_programs) PUT(driver, parse_error, take_exception()); /* its parser must not run again */
+    else if (!forgiven()) FINALLY(DO(released, router, endpoint, GET(call, started_s)));
     return NULL;
   }
   PyObject *now = PyFloat_FromDouble(now_s);
@@ -183,7 +185,7 @@ PyObject *run_blocking(PyObject *reference, PyObject *const *arguments, size_t c
   PyObject *started = PyFloat_FromDouble(monotonic_s());
   PyObject *picked = pick_first(options, started);
   PyObject *call = picked ? try_on(picked, options, payload, started, NULL) : NULL;
-  PyObject *response = call ? response_of(options, call) : NULL;
+  PyObject *response = call ? response_of(options, call, NULL) : NULL;
   if (response) note_end(options, call);
   if (PyErr_Occurred()) Py_CLEAR(response);
   if (!response && !PyErr_Occurred())
@@ -207,6 +209,7 @@ PyObject *init_driver(PyObject *reference, PyObject *const *arguments, size_t co
   SET(driver, own_loop, arguments[3]);
   PUT(driver, started_s, PyFloat_FromDouble(monotonic_s()));
   SET(driver, attempts, Py_None);
+  SET(driver, parse_error, Py_None);
   PUT(driver, running, PyDict_New());
   PUT(driver, pauses, PyTuple_New(0));
   return result_of(Py_None);
@@ -231,8 +234,9 @@ PyObject *start_driver(PyObject *reference, PyObject *const *arguments, size_t c
 static void end_with(PyObject *driver, PyObject *call, PyObject *response) {
   PyObject *unclaimed = GET(driver, unclaimed);
   if (PyErr_Occurred() || PyList_Size(unclaimed) <= 0) return;
-  PyObject *on_end = CALL(pop, unclaimed); /* no other thread has run since the check */
   note_end(GET(driver, options), call);
+  if (PyErr_Occurred() || PyList_Size(unclaimed) <= 0) return;
+  PyObject *on_end = CALL(pop, unclaimed); /* no other thread has run since the check */
   drop(call_function(on_end, response, Py_None));
   Py_XDECREF(on_end);
 }
@@ -242,7 +246,7 @@ PyObject *end_first_try(PyObject *reference, PyObject *const *arguments, size_t 
   PyObject *driver = arguments[0];
   PyObject *call = arguments[1];
   bool is_awaited = GET(driver, attempts) == Py_None && PyObject_Size(GET(driver, unclaimed)) > 0;
-  PyObject *response = is_awaited ? response_of(GET(driver, options), call) : NULL;
+  PyObject *response = is_awaited ? response_of(GET(driver, options), call, driver) : NULL;
   if (!response && !PyErr_Occurred()) return PyObject_Vectorcall(reference, arguments, count, keywords);
   FINALLY(drop(pop(GET(driver, running), call)));
   if (response) end_with(driver, call, response);

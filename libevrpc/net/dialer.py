@@ -270,7 +270,8 @@ class _Attempt:
             self._end(exc.errno or errno.EMFILE)
             return
         tune_socket(self._sock)
-        self._until_s = self._dialer.loop.now_s + self._dialer.times.connect_s
+        # The loop reads its clock once a turn, and earlier jobs of this turn may have been slow.
+        self._until_s = monotonic_s() + self._dialer.times.connect_s
         self._connect()
 
     def drop(self) -> None:

@@ -236,7 +236,8 @@ class EventLoop:
         poller.sleeping = True  # before `interrupted` is read: see `Poller.poll`
         if poller.interrupted or self._jobs:
             return poller.now_s
-        poller.interrupted = self._end_turn is not None  # the hook must follow each turn
+        if self._end_turn is not None:  # the hook must follow each turn
+            poller.interrupted = True
         return min(self._timers.earliest_s, poller.now_s + hook_s)
 
     def duplicate_epoll(self) -> select.epoll:

@@ -85,7 +85,7 @@ class Poller:
         interrupted: makes `poll` return after this turn, without waiting. Any thread.
         owner: the id of the owner's thread; 0 while the loop is left. Any thread.
         ticket: the last one that `leave` has returned.
-        at_home: the loop has not been handed over to a worker.
+        at_home: the loop has not been handed over to a worker or an asyncio loop.
         takes_jobs: the owner is a worker, and `jobs` may be added.
         jobs: run after the callback that has added them.
         corked: transports to uncork after this turn. Sends that follow each other closely wake
@@ -196,7 +196,9 @@ class Poller:
         thread = threading.get_ident()
         now_s = monotonic_s()
         busy_s = self.busy_s + (now_s - self._unclaimed.get(ticket, now_s))
-        if self._unclaimed.pop(ticket, None) is None:
+        try:
+            del self._unclaimed[ticket]  # no call: a signal handler could raise at its return
+        except KeyError:
             return False
         if self.running is not None:
             self.busy_s = busy_s

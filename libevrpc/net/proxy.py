@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
-from libevrpc.net.addresses import Endpoint
+from libevrpc.net.addresses import Endpoint, format_address
 from libevrpc.observe.oneline import one_line
 
 _HEAD_BYTES_MAX = 16 * 1024
@@ -29,7 +29,11 @@ class HttpProxy:
         Raises:
             OSError: the proxy refuses, or does not answer in time.
         """
-        authority = target.address.encode("idna")
+        try:
+            host = target.host.encode("idna").decode()
+        except UnicodeError:
+            raise OSError(Errno.FAILED_SOCKET, "no tunnel: the host name is invalid") from None
+        authority = format_address(host, target.port).encode()
         request = b"CONNECT %b HTTP/1.1\r\nHost: %b\r\n" % (authority, authority)
         if self.user_info:
             request += b"Proxy-Authorization: Basic %b\r\n" % b64encode(self.user_info)

@@ -92,7 +92,8 @@ class TlsSocket(socket.socket):
         self.incoming = ssl.MemoryBIO()
         self.outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self.incoming, self.outgoing, name is None, name)
-        is_usual = type(self.tls) is ssl.SSLObject  # a subclass may have replaced the two methods
+        kind = type(self.tls)  # a subclass may have replaced the two methods
+        is_usual = kind.read is ssl.SSLObject.read and kind.write is ssl.SSLObject.write
         self.cipher = getattr(self.tls, "_sslobj", self.tls) if is_usual else self.tls
         super().__init__(fileno=sock.detach())
         self.setblocking(False)

@@ -530,7 +530,7 @@ class Transport(TransportCore):
                 self.chunk_bytes = max(PACED_BYTES, min(affordable, READ_CHUNK_BYTES_MAX))
             left_s -= spent_s
             reads -= math.ceil(len(data) / READ_CHUNK_BYTES_MAX)  # a long read counts as several
-            # On a worker the calls start after this method, so their replies cannot pause it.
+            # After a handover the calls start after this method, so their replies cannot pause it.
             if left_s < 0 or reads <= 0 or not self.loop.poller.at_home:
                 return
             if len(data) < asked_bytes or self.closed or not self._wanted & READ:

@@ -44,6 +44,7 @@ class AdapterContext:
         cors_origins: the setting, spelled as browsers send an origin.
         takes_any_grpc_subtype: a call of `application/grpc+NAME` with an unknown name is passed on
             as it is, since the program's own deserializer reads it.
+        has_grpc_builtins: gRPC's health checks and reflection are answered without a handler.
     """
 
     limits: MessageLimits
@@ -64,6 +65,7 @@ class AdapterContext:
     clock: Callable[[], float] = lambda: 0.0
     cors_origins: frozenset[str] = frozenset()
     takes_any_grpc_subtype: bool = False
+    has_grpc_builtins: bool = True
 
 
 class NotAcceptingError(ProtocolError):

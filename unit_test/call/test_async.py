@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import wrapt
 
 from libevrpc import RpcError, RpcServer, StatusCode, UsageError, aio, testing
 from unit_test.support.rpc import WAIT_S, wait_until
@@ -154,3 +155,18 @@ def test_an_interceptor_sees_the_cancellation_that_a_handler_has_swallowed(rpc_s
     with pytest.raises(RpcError):
         served.client.call("Stubborn.work", timeout_s=0.5)
     assert seen.get(timeout=WAIT_S) == (StatusCode.DEADLINE_EXCEEDED, False)
+
+
+@pytest.mark.parametrize("made", [None, contextlib.nullcontext()])
+def test_a_proxy_that_looks_like_a_generator_function_may_return_anything(rpc_serve, made):
+    @wrapt.decorator
+    def skipped(wrapped, instance, arguments, keywords):
+        return made
+
+    @skipped
+    def interceptor(call):
+        yield
+
+    served = rpc_serve(Waits(), interceptors=[interceptor])
+    assert served.client.call("Waits.later") == 7
+    assert served.client.call("Waits.plain").startswith("libevrpc-work-")

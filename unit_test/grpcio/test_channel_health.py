@@ -4,9 +4,11 @@ import contextlib
 import gc
 import json
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 import libevrpc.grpc
 from libevrpc import RpcServer
@@ -118,3 +120,36 @@ def test_a_dropped_channel_ends_its_watches(start):
         assert outcome(libevrpc.grpc.channel(server.address, options=OPTIONS)) == b"a"
         gc.collect()
     wait_until(lambda: not connections_of(server))
+
+
+def with_servicer(address, status):
+    server = grpc.server(ThreadPoolExecutor(4), [fixed(M=handler("unary_unary", lambda *_: b"a"))])
+    if status is not None:
+        (servicer := health.HealthServicer()).set("", status)
+        health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
+    port = server.add_insecure_port(address)
+    server.start()
+    return server, f"127.0.0.1:{port}"
+
+
+def test_a_watch_does_not_delay_the_stop_of_its_server():
+    server, address = with_servicer("127.0.0.1:0", health_pb2.HealthCheckResponse.SERVING)
+    with libevrpc.grpc.channel(address, options=OPTIONS) as channel:
+        settle(channel, b"a")
+        try:
+            assert server.stop(10 * WAIT_S).wait(WAIT_S)
+        finally:
+            server.stop(None)
+
+
+def test_the_successor_of_a_server_without_a_health_service_is_watched():
+    server, address = with_servicer("127.0.0.1:0", None)
+    with libevrpc.grpc.channel(address, options=OPTIONS) as channel:
+        settle(channel, b"a")
+        server.stop(None).wait()
+        server, _ = with_servicer(address, health_pb2.HealthCheckResponse.NOT_SERVING)
+        try:
+            method = channel.unary_unary("/t.T/M")
+            wait_until(lambda: "it is not serving" in method.future(b"", WAIT_S).details())
+        finally:
+            server.stop(None)

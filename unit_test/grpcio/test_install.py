@@ -8,6 +8,7 @@ import textwrap
 
 import grpc
 import pytest
+import trustme
 from launch.process import free_ports
 
 from center.embed import CenterNode
@@ -315,9 +316,13 @@ def token_file(tmp_path):
     return str(path)
 
 
-def test_no_port_escapes_the_protection_that_the_environment_asks_for(run, token_file):
+@pytest.mark.parametrize("setting", ["TOKEN_FILE", "TLS_CERT_FILE"])
+def test_no_port_escapes_the_protection_that_the_environment_asks_for(run, token_file, setting):
+    own = trustme.CA().issue_cert("127.0.0.1").private_key_and_cert_chain_pem
+    own.write_to_path(cert_file := f"{token_file}.pem")
+    variable = {f"LIBEVRPC_SERVER_{setting}": token_file if "TOKEN" in setting else cert_file}
     program = HELPERS, "grpc.server(None).add_insecure_port('unix-abstract:shop')"
-    _, errors = run(*program, status=1, LIBEVRPC_SERVER_TOKEN_FILE=token_file)
+    _, errors = run(*program, status=1, **variable)
     assert "would ignore the tokens" in errors
 
 
@@ -515,3 +520,129 @@ def test_what_programs_observe_beside_the_calls_is_as_on_grpcio(run):
     theirs = run(HELPERS, "import grpc.experimental", program, command=())[0]
     assert theirs == ["[]", "True", "error", "Locally", "cancelled", "by", "application!"]
     assert run(HELPERS, "import grpc.experimental", program) == (theirs, "")
+
+
+def test_the_variables_of_a_cluster_do_not_reach_a_foreign_server(run, tmp_path):
+    issuer = trustme.CA()
+    issuer.cert_pem.write_to_path(tmp_path / "ca.pem")
+    issuer.issue_cert("c").private_key_and_cert_chain_pem.write_to_path(tmp_path / "own.pem")
+    variables = {"WIRE": "prpc", "COMPRESS": "snappy", "TLS": "required", "TLS_SERVER_NAME": "c"}
+    variables |= {"TLS_CA_FILE": "ca.pem", "TLS_CERT_FILE": "own.pem", "TLS_KEY_FILE": "own.pem"}
+    words, _ = run(
+        HELPERS,
+        TLS,
+        """
+        server = grpc.server.__wrapped__(ThreadPoolExecutor(2), handlers())
+        plain = server.add_insecure_port("127.0.0.1:0")
+        secure = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
+        server.start()
+        print(call(grpc.insecure_channel(f"127.0.0.1:{plain}")))
+        print(maker(channel := grpc.secure_channel(f"127.0.0.1:{secure}", trusting)), call(channel))
+        """,
+        **{f"LIBEVRPC_CLIENT_{name}": value for name, value in variables.items()},
+    )
+    assert words == ["echo", "libevrpc", "echo"]
+
+
+def test_names_in_certificates_count_as_on_grpcio(run):
+    program = """
+        def outcome(certificate, name, option="ssl_target_name_override"):
+            chain = certificate.private_key_pem.bytes(), certificate.cert_chain_pems[0].bytes()
+            server = grpc.server(ThreadPoolExecutor(2), handlers())
+            port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([chain]))
+            server.start()
+            options = [(f"grpc.{option}", name)]
+            return call(grpc.secure_channel(f"127.0.0.1:{port}", trusting, options)) == "echo"
+
+        print(outcome(issuer.issue_cert("shop.test"), "shop.test:443"))
+        common = issuer.issue_cert("127.0.0.2", common_name="shop.test")
+        print(outcome(common, "shop.test"), outcome(common, "shop.test", "default_authority"))
+        """
+    for command in ((), RUN):
+        assert run(HELPERS, TLS, program, command=command)[0] == ["True", "True", "False"]
+
+
+def test_a_server_answers_no_health_check_that_grpcio_would_not(run):
+    program = """
+        import json
+        config = {"loadBalancingPolicy": "round_robin", "healthCheckConfig": {"serviceName": "x"}}
+        server, address = serve()
+        print(call(grpc.insecure_channel(address, [("grpc.service_config", json.dumps(config))])))
+        check = grpc.insecure_channel(address).unary_unary("/grpc.health.v1.Health/Check")
+        print(check.future(b"").code().name)
+        """
+    for command in ((), RUN):
+        assert run(HELPERS, program, command=command)[0] == ["echo", "UNIMPLEMENTED"]
+
+
+@pytest.mark.parametrize("servicer", ["HealthServicer", "aio.HealthServicer"])
+def test_the_readiness_follows_the_programs_health_service(run, servicer):
+    words, _ = run(
+        HELPERS,
+        f"""
+        import inspect
+        from grpc_health.v1 import health, health_pb2_grpc
+
+        async def until(is_ready):
+            while bool(server.rpc_host.parts.membership.why_not_ready()) == is_ready:
+                await asyncio.sleep(0.01)
+            print(is_ready)
+
+        async def main():
+            global server
+            server, servicer = grpc.aio.server(), health.{servicer}()
+            health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
+            server.add_insecure_port("127.0.0.1:0")
+            await server.start()
+            await until(True)
+            if inspect.isawaitable(done := servicer.enter_graceful_shutdown()):
+                await done
+            await until(False)
+            await server.stop(None)
+
+        asyncio.run(asyncio.wait_for(main(), 20))
+        print(server.rpc_server.settings.queue_max)
+        soft = [("grpc.max_metadata_size", 1000)]
+        print(grpc.server(None, options=soft).rpc_server.settings.header_bytes_max)
+        print(grpc.insecure_channel("127.0.0.1:1", soft).client.settings.header_bytes_max)
+        """,
+    )
+    assert words == ["True", "False", "100000", "16384", "16384"]
+
+
+def test_more_cases_that_stay_with_grpcio(run):
+    words, errors = run(
+        HELPERS,
+        """
+        print(maker(grpc.insecure_channel("http://ada:secret@127.0.0.1:1")))
+        server = grpc.server(None)
+        uds = grpc.local_server_credentials(grpc.LocalConnectionType.UDS)
+        print(server.add_secure_port("127.0.0.1:0", uds) > 0, maker(server.theirs))
+        os.environ["https_proxy"] = "http://127.0.0.1:port"
+        print(maker(grpc.insecure_channel("127.0.0.1:1")))
+        """,
+    )
+    assert words == ["grpc", "True", "grpc", "grpc"]
+    assert errors.count("grpcio serves") == 3
+    assert "secret" not in errors
+
+
+def test_a_python_without_grpcio_finds_none_and_keeps_its_own_folder(run, tmp_path):
+    program = """
+        import importlib.util, os, sys
+        sys.path[:] = [each for each in sys.path if not os.path.isdir(f"{each}/grpc")]
+        print(importlib.util.find_spec("grpc"))
+        os.makedirs("own/grpc")
+        sys.path.append("own")
+        import grpc
+        print(list(grpc.__path__)[0].endswith("own/grpc"))
+        """
+    assert run(program)[0] == ["None", "True"]
+
+
+def test_the_command_says_what_has_moved_and_what_cannot(run):
+    assert "uses libevrpc" in run("import grpc", command=(*RUN, "--verbose"))[1]
+    assert "LIBEVRPC_SERVER_REGISTRY" in run("", command=(*RUN, "--registry", "x"), status=2)[1]
+    assert "without quotes" in run("", command=(*RUN, "python app.py"), status=2)[1]
+    isolated = *RUN, sys.executable, "-I", "-c", ""
+    assert "keeps grpcio" in run("", command=isolated)[1]

@@ -1,6 +1,7 @@
 """The C for HTTP/2, interceptors and awaited calls does what its Python does, and leaks nothing."""
 
 import asyncio
+import contextlib
 import gc
 import itertools
 import random
@@ -12,6 +13,7 @@ import pytest
 
 from libevrpc import ClientController, RpcError, RpcServer, aio
 from libevrpc.call.interception import Call, Chain
+from libevrpc.client import drivers
 from libevrpc.client.attempts import Attempts
 from libevrpc.protocols.events import UNARY
 from libevrpc.protocols.http2 import fields as rules
@@ -207,6 +209,21 @@ def test_an_interceptor_changes_neither_the_callers_metadata_nor_later_calls():
     assert seen == [{}, {}, {"tenant": "blue"}, {"tenant": "blue"}, {}]
 
 
+def test_an_awaited_call_ends_although_its_controller_fails(monkeypatch):
+    monkeypatch.setattr(drivers.log, "disabled", True)  # a record would keep the loop alive
+
+    def fail_once(*given):
+        monkeypatch.setattr(ClientController, "note_end", lambda *_: None)
+        raise MemoryError
+
+    async def use(method):
+        monkeypatch.setattr(ClientController, "note_end", fail_once)
+        with pytest.raises(RpcError, match="MemoryError"):
+            await asyncio.wait_for(method(request("a"), controller=ClientController()), WAIT_S)
+
+    with_stub("prpc", [], use)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 @pytest.mark.parametrize("interceptors", [[], [passing]], ids=["plain", "intercepted"])
@@ -217,6 +234,8 @@ def test_awaited_calls_leak_nothing(wire, interceptors):
         for _ in range(150):
             await method(request("a"), metadata={"trace": f"{next(numbers)}"})
             await method(request("wait"))
+            with contextlib.suppress(RpcError):
+                await method(request("fail"))
         calls = [asyncio.create_task(method(request(text))) for text in ("a", "fail", "wait") * 60]
         await asyncio.sleep(0)
         for each in calls[::2]:
@@ -230,5 +249,7 @@ def test_awaited_calls_leak_nothing(wire, interceptors):
     async def use(method):
         return [await counts(method) for _ in range(8)]
 
-    for series in zip(*with_stub(wire, interceptors, use), strict=True):
+    blocks, *references = zip(*with_stub(wire, interceptors, use), strict=True)
+    assert min(after - before for before, after in itertools.pairwise(blocks)) < 75
+    for series in references:  # a reference too few is a fault as well
         assert min(abs(after - before) for before, after in itertools.pairwise(series)) < 50

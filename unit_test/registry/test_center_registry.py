@@ -20,6 +20,7 @@ from libevrpc.registry.base import Announcement, LoadSample, open_registrar, ope
 from libevrpc.registry.targets import parse_target
 from unit_test.registry.fake_center import FakeCenter, Requests, map_of
 from unit_test.support.net import dead_address
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 WAIT_S = 10.0
@@ -270,6 +271,25 @@ def test_a_client_sends_its_long_poll_to_the_center_that_serves_it(
         finally:
             resolver.close()
         server.stop(0.0)
+
+
+def test_a_client_warns_if_it_has_only_its_stored_map(
+    tmp_path: Path,
+    center: tuple[FakeCenter, str],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    fake, address = center
+    fake.map = map_of(1, 1, "a:1")
+    monkeypatch.setattr("libevrpc.registry.backends.center.adapter._STORED_ONLY_S", 0.0)
+    for fake.ready in (True, False):
+        sets: queue.SimpleQueue[EndpointSet] = queue.SimpleQueue()
+        assert "stored servers" not in caplog.text
+        resolver = resolver_at(tmp_path, address)
+        resolver.start(sets.put)
+        sets.get(timeout=WAIT_S)
+        wait_until(lambda: fake.ready or "calls go to the stored servers: no center" in caplog.text)
+        resolver.close()
 
 
 def test_a_restarted_client_gets_the_stored_map_at_once(

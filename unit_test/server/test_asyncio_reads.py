@@ -5,20 +5,24 @@ import contextlib
 import logging
 import os
 import queue
+import signal
 import sys
 import threading
+import warnings
 from types import SimpleNamespace
 
 import pytest
 import uvloop
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio, inline
+from libevrpc.clock import monotonic_s
 from libevrpc.net.eventloop import EventLoop, on_any_loop
 from libevrpc.net.transport import Transport
 from libevrpc.server.connection.session import Session
 from libevrpc.server.executors import asyncio_handover, executors, workers
 from libevrpc.server.executors.coroutines import CoroutineRunner
 from unit_test.support.http2 import Peer
+from unit_test.support.leak import open_files
 from unit_test.support.rpc import WAIT_S, Raw, pool_of, wait_until
 
 pytestmark = [
@@ -77,10 +81,15 @@ class Site(contextlib.ExitStack):
 
 @pytest.fixture
 def no_takeover(monkeypatch):
+
+    def with_short_margin(handover, *given):
+        init(handover, *given)
+        # With that tick, every timer would count as near, and no turn would take the short way.
+        handover._takeover_s = 0.5  # noqa: SLF001
+
     init = asyncio_handover.AsyncioHandover.__init__
     monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", NEVER_S)
-    # With that tick, every timer would count as near, and no turn would take the short way.
-    monkeypatch.setattr(asyncio_handover.AsyncioHandover, "__init__", lambda *a: init(*a[:3], 0.25))
+    monkeypatch.setattr(asyncio_handover.AsyncioHandover, "__init__", with_short_margin)
 
 
 @pytest.fixture
@@ -137,9 +146,38 @@ def test_an_idle_server_gets_its_loop_back_and_keeps_no_descriptor():
         wait_until(lambda: len(os.listdir("/proc/self/fd")) == descriptors)
 
 
-def test_a_handler_does_not_own_the_loop(no_takeover):
+def test_other_calls_alone_do_not_keep_the_loop_on_asyncio(monkeypatch):
+    monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", 0.3)
+    with Site() as site, contextlib.closing(Raw(site.server.address)) as raw:
+        site.hand_over()
+        until_s = monotonic_s() + WAIT_S
+        while not site.loop.poller.at_home:  # `wait_until` would pause between the heartbeats
+            connect(raw)
+            assert monotonic_s() < until_s
+
+
+def test_a_forked_child_keeps_no_descriptor_of_the_loop(no_takeover):
+    def count_epolls():
+        return list(open_files().values()).count("anon_inode:[eventpoll]")
+
+    def in_child():
+        if not (pid := os.fork()):
+            os._exit(count_epolls())
+        return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+    with Site() as site, warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        site.call("echo")
+        before = in_child()
+        site.hand_over()
+        assert in_child() == before
+
+
+def test_the_asyncio_loop_owns_the_loop_in_a_turn_and_not_in_a_handler(no_takeover):
     with Site() as site:
         site.hand_over()
+        seen = queue.SimpleQueue()
+        site.loop.post(lambda: seen.put((threading.current_thread().name, on_any_loop())))
+        assert seen.get(timeout=WAIT_S) == ("libevrpc-asyncio", True)
         assert site.call("owns_a_loop") is False
 
 
@@ -311,7 +349,7 @@ def test_calls_run_without_a_spare_descriptor(no_takeover, monkeypatch, caplog):
 
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-def own(request):
+def own(request, monkeypatch):
     """Give a server on a loop of the main thread, which runs only within `own.run`."""
 
     def run(method, *arguments):
@@ -323,6 +361,7 @@ def own(request):
 
         return loop.run_until_complete(call())
 
+    monkeypatch.setattr(asyncio_handover, "_ENDING_SIGNALS", [signal.SIGUSR2])  # not pytest's
     loop = request.param()
     server = RpcServer("127.0.0.1:0", threads=1, asyncio_reads=True, drain_s=0)
     server.add_object(Service())
@@ -349,6 +388,40 @@ def test_a_loop_that_stops_or_closes_leaves_the_other_calls_alone(own, monkeypat
         assert pool_of(own)[0].loop.poller.ticket == ticket
 
 
+@pytest.mark.parametrize("handler", [signal.default_int_handler, lambda *_: sys.exit()])
+def test_the_main_thread_makes_no_turn_that_a_signal_handler_could_interrupt(
+    no_takeover, own, readers, caplog, handler
+):
+    async def call_often():
+        async with aio.RpcClient(own.address, timeout_s=WAIT_S) as client:
+            for _ in range(20):
+                await client.call("Service.echo")
+
+    asyncio_handover._warn_of_signal.cache_clear()  # noqa: SLF001
+    before = signal.signal(signal.SIGUSR2, handler)
+    try:
+        own.loop.run_until_complete(call_often())
+    finally:
+        signal.signal(signal.SIGUSR2, before)
+    assert set(readers) == {"libevrpc-loop-0"}
+    assert caplog.text.count("asyncio_reads has no effect, because the handler of SIGUSR2") == 1
+
+
+@pytest.mark.parametrize("library", [asyncio, uvloop])
+def test_the_signal_handlers_of_asyncio_allow_turns(monkeypatch, no_takeover, library):
+    async def main():
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, int)
+        return asyncio_handover._unsafe_signal()  # noqa: SLF001
+
+    monkeypatch.setattr(asyncio_handover, "_ENDING_SIGNALS", [signal.SIGINT, signal.SIGUSR2])
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        assert library.run(main()) == ""
+    finally:
+        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGUSR2, signal.SIG_DFL)
+
+
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
 def test_what_a_signal_handler_raises_within_a_turn_reaches_the_program(no_takeover, own, kind):
     def interrupt():
@@ -369,6 +442,20 @@ def test_an_eager_task_factory_runs_no_handler_within_a_turn(no_takeover, own):
 
     own.loop.set_task_factory(factory)
     assert own.call("owns_a_loop") is False
+
+
+def test_ctrl_c_while_a_task_is_made_reaches_the_program(own):
+    def factory(loop, coroutine, **options):
+        coroutine.close()
+        loop.set_task_factory(None)
+        raise KeyboardInterrupt
+
+    own.loop.set_task_factory(factory)
+    with RpcClient(own.address, timeout_s=WAIT_S) as client:
+        future = client.future("Service.echo")
+        with pytest.raises(KeyboardInterrupt):
+            own.loop.run_forever()
+        assert "KeyboardInterrupt" in future.exception().text
 
 
 def test_a_task_factory_that_fails_ends_the_call(no_takeover, own):

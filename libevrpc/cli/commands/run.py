@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 import signal
+import sys
 from typing import NoReturn
 
 from libevrpc.cli import preload
@@ -21,7 +22,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="COMMAND ...",
         help="such as `python server.py`; its Python children move over too",
     )
-    parser.usage = "%(prog)s [-h] COMMAND ..."
+    parser.add_argument(
+        "-v", "--verbose", action="store_true", help="print a line for each process that moves over"
+    )
+    parser.add_argument("--registry", help=argparse.SUPPRESS)  # `serve` has it, so people try it
+    parser.usage = "%(prog)s [-h] [-v] COMMAND ..."
     parser.epilog = (
         "Settings come from the environment, such as LIBEVRPC_SERVER_REGISTRY. The exit status is"
         " that of the command."
@@ -37,15 +42,23 @@ def run(given: argparse.Namespace) -> NoReturn:
     words = given.program[1:] if given.program[:1] == ["--"] else given.program
     if not words or not words[0]:
         raise UsageError("name a command, as in: libevrpc run python server.py")
+    if given.registry is not None:
+        raise UsageError("settings come from the environment: set LIBEVRPC_SERVER_REGISTRY")
+    if os.path.basename(words[0]).startswith("python") and words[1:2] in (["-E"], ["-I"]):
+        print("libevrpc run: with -E or -I, Python keeps grpcio", file=sys.stderr)
     folder = os.path.dirname(os.path.abspath(preload.__file__))
     paths = filter(None, (folder, os.environ.get("PYTHONPATH")))
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
+    if given.verbose:
+        environment["LIBEVRPC_RUN_VERBOSE"] = "1"
     # Python ignores these two signals, which the command would inherit.
     handlers = {each: signal.signal(each, signal.SIG_DFL) for each in _IGNORED_BY_PYTHON}
     try:
         os.execvpe(words[0], words, environment)
     except OSError as exc:
         hint = f"; write: libevrpc run python {words[0]}" if words[0].endswith(".py") else ""
+        if " " in words[0]:
+            hint = "; write the command without quotes around it"
         raise UsageError(f"cannot run {words[0]}: {exc.strerror}{hint}") from None
     finally:
         for number, handler in handlers.items():

@@ -41,6 +41,8 @@ def _become_grpcio() -> None:
         sys.stderr.write(text.format(sys.executable, error))
     else:
         install()
+        if os.environ.get("LIBEVRPC_RUN_VERBOSE"):
+            sys.stderr.write("libevrpc run: process " + str(os.getpid()) + " uses libevrpc\n")
 
 
 if __name__ == "grpc":

@@ -10,12 +10,9 @@ import os
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import spec_from_file_location
 
-_FOLDER = os.path.dirname(os.path.abspath(__file__))
-
-
-def _holds_a_stand_in(folder: object) -> bool:  # another copy of libevrpc may have added its own
-    return os.path.normpath(str(folder)).endswith(os.path.join("libevrpc", "cli", "preload"))
+_STAND_IN = os.path.join(os.path.dirname(os.path.abspath(__file__)), "grpc.py")
 
 
 class _StandInFinder:
@@ -23,22 +20,34 @@ class _StandInFinder:
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
-        """Return the stand-in as a package with grpcio's modules; None for any other name."""
-        if name != "grpc":
+        """Return the stand-in as a package with grpcio's modules, if there is such a package."""
+        real = PathFinder.find_spec(name) if name == "grpc" else None
+        if real is None or real.origin is None:
             return None
-        real = PathFinder.find_spec(
-            name, [each for each in sys.path if not _holds_a_stand_in(each)]
-        )
-        spec = real and PathFinder.find_spec(name, [_FOLDER])
-        if real is not None and spec is not None:
-            spec.submodule_search_locations = real.submodule_search_locations
-        return spec
+        folders = real.submodule_search_locations
+        return spec_from_file_location(name, _STAND_IN, submodule_search_locations=folders)
+
+
+class _EmptyFolder:
+    """A finder for `sys.path_importer_cache`, which finds nothing."""
+
+    def find_spec(self, name: str, target: object = None) -> None:
+        """Return None."""
+
+
+def _take_over() -> None:
+    # The folder stays in `sys.path`, of which some programs make their children's `PYTHONPATH`.
+    for each in sys.path:  # another copy of libevrpc may have added its own
+        if os.path.normpath(str(each)).endswith(os.path.join("libevrpc", "cli", "preload")):
+            sys.path_importer_cache[each] = _EmptyFolder()
+    # The hooks of agents come earlier in the list, and must see the import.
+    place = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else len(sys.meta_path)
+    sys.meta_path.insert(place, _StandInFinder)
 
 
 def _run_hidden_module() -> None:
     """Run the `sitecustomize` that this one hides, such as an agent's or that of the system."""
     own = sys.modules.pop(__name__)
-    sys.path[:] = [each for each in sys.path if not _holds_a_stand_in(each)]
     try:
         import_module(__name__)
     except ImportError as error:
@@ -46,11 +55,8 @@ def _run_hidden_module() -> None:
             raise
     finally:
         sys.modules.setdefault(__name__, own)
-        sys.path.insert(0, _FOLDER)  # some programs make the `PYTHONPATH` of their children of this
 
 
 if __name__ == "sitecustomize":
-    # The hooks of agents come earlier in the list, and must see the import.
-    _place = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else len(sys.meta_path)
-    sys.meta_path.insert(_place, _StandInFinder)
+    _take_over()
     _run_hidden_module()

@@ -114,6 +114,8 @@ class ChannelClient(ClientBase):
     ) -> None:
         make_ssl_context = None
         if credentials is not None and not credentials.local:
+            if read.overrides_name:  # grpcio then accepts the same names as OpenSSL
+                credentials = replace(credentials, checks_like_grpcio=False)
             make_ssl_context = credentials.ssl_context
         self.options = read
         self.given_target = target
@@ -198,12 +200,16 @@ class ChannelClient(ClientBase):
 
     def _require_local(self) -> None:
         hosts = [each.host for each in self.target.endpoints if each.host != "localhost"]
+        proxies = map(self.options.proxy or (lambda _: None), self.target.endpoints)
+        hosts += [
+            each.endpoint.host for each in proxies if each and each.endpoint.host != "localhost"
+        ]
         with contextlib.suppress(ValueError):  # a name
             if self.target.scheme in _FIXED and all(map(is_loopback, hosts)):
                 return
         raise UnservedError(
             f"target {self.target.text}: local credentials need a loopback address or a unix"
-            " socket; use ssl_channel_credentials"
+            " socket, and no proxy on another machine; use ssl_channel_credentials"
         )
 
     def after_fork(self) -> None:

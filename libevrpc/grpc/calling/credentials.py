@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
+from ipaddress import ip_address
 from typing import Any, NamedTuple
 
 import grpc
@@ -45,6 +46,7 @@ class ChannelCredentials(grpc.ChannelCredentials):
 
     # With `local` there is no TLS, and the servers must be on this machine. `call` applies to every
     # call of the channel. `roots_file` has the default CAs; if it is empty, the system's apply.
+    # With `checks_like_grpcio`, a common name counts only if there is no alternative name.
 
     root_certificates: bytes | None = field(default=None, repr=False)
     private_key: bytes | None = field(default=None, repr=False)
@@ -52,6 +54,7 @@ class ChannelCredentials(grpc.ChannelCredentials):
     local: bool = False
     call: CallCredentials | None = None
     roots_file: str = ""
+    checks_like_grpcio: bool = False
 
     def ssl_context(self, wire: str) -> ssl.SSLContext:
         """Return a context with these certificates, which other channels may share. Not for users.
@@ -63,7 +66,7 @@ class ChannelCredentials(grpc.ChannelCredentials):
         versions = () if self.root_certificates is not None else _versions_of_roots(roots_file)
         texts = self.root_certificates, self.private_key, self.certificate_chain
         try:
-            return _context(*texts, roots_file, wire, versions)
+            return _context(*texts, roots_file, wire, self.checks_like_grpcio, versions)
         except ValueError as exc:
             raise UnservedError(str(exc)) from None
 
@@ -75,13 +78,35 @@ def _context(
     chain: bytes | None,
     roots_file: str,
     wire: str,
+    checks_like_grpcio: bool,
     versions: tuple[object, ...],
 ) -> ssl.SSLContext:
     """Return a context. `versions` is unused here, and makes the cache follow the files."""
     texts = {} if roots is None else {"tls_ca_file": roots}  # a text replaces `roots_file`
     if key or chain:
         texts["tls_cert_file"] = b"\n".join((key or b"", chain or b""))
-    return context_of_pem(texts, ssl.PROTOCOL_TLS_CLIENT, tls_ca_file=roots_file, wire=wire)
+    context = context_of_pem(texts, ssl.PROTOCOL_TLS_CLIENT, tls_ca_file=roots_file, wire=wire)
+    if checks_like_grpcio:
+        context.sslobject_class = _StrictNames
+    return context
+
+
+class _StrictNames(ssl.SSLObject):
+    """Refuses a certificate whose common name alone fits, although it has alternative names.
+
+    OpenSSL ignores the common name only beside a DNS name. gRPC does so beside any kind of name.
+    """
+
+    def do_handshake(self) -> None:
+        super().do_handshake()
+        found: Any = self.getpeercert() or {}
+        kinds = {kind for kind, _ in found.get("subjectAltName", ())}
+        with contextlib.suppress(ValueError):
+            ip_address(self.server_hostname or "")
+            return  # OpenSSL has found it among the alternative names
+        if kinds and "DNS" not in kinds:
+            text = f"the peer's certificate has no alternative name {self.server_hostname}"
+            raise ssl.SSLError(0, text)
 
 
 def _versions_of_roots(roots_file: str) -> tuple[object, ...]:
@@ -160,7 +185,8 @@ def secure_credentials(credentials: object) -> ChannelCredentials:
     own, *of_calls = private.credentials_parts(credentials)
     call = _joined(of_calls) if of_calls else None
     if isinstance(own, private.Certificates):
-        return ChannelCredentials(*own, call=call, roots_file=private.bundled_roots_file())
+        roots_file = private.bundled_roots_file()
+        return ChannelCredentials(*own, call=call, roots_file=roots_file, checks_like_grpcio=True)
     if own == private.LOCAL:
         return ChannelCredentials(local=True, call=call)
     raise _unreadable(own)

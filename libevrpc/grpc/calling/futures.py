@@ -26,8 +26,8 @@ else:
     # The subclasses inherit the other two through classes of grpcio, which differ in their order.
     _Bases = grpc.RpcError
 
-_NEW_S = 0.1
-"""For so long, a call that has failed at once takes callbacks as if it were running.
+_FAILURE_HIDDEN_S = 0.1
+"""For so long after its start, a call that has failed takes callbacks as if it were running.
 
 grpcio learns of such a failure on another thread. Google's `ResumableBidiRpc` relies on that: it
 adds a callback that opens a new stream, and stores its call only afterwards.
@@ -52,7 +52,8 @@ class Call(_Bases):
         BaseException.__init__(self)  # grpcio's constructors need grpcio's own state
         self._call_state = state
         self._callbacks = callbacks
-        self._new_until_s = monotonic_s() + _NEW_S  # 0 once the program has seen the end
+        # From callbacks only, and no longer once the program has seen the end.
+        self._hides_failure_until_s = monotonic_s() + _FAILURE_HIDDEN_S
 
     def as_blocking(self) -> BlockingCall:
         """Return a failed call as the error that a blocking call raises. Not for users."""
@@ -67,12 +68,12 @@ class Call(_Bases):
     def done(self) -> bool:
         """Return True once the call has its status."""
         if is_done := self._call_state.outcome.done():
-            self._new_until_s = 0.0
+            self._hides_failure_until_s = 0.0
         return is_done
 
     def cancel(self) -> bool:
         """Cancel the call, at the server too; return False if it is done already."""
-        self._new_until_s = 0.0
+        self._hides_failure_until_s = 0.0
         return self._call_state.cancel()
 
     def cancelled(self) -> bool:
@@ -101,7 +102,7 @@ class Call(_Bases):
         state = self._call_state
         if not state.outcome.done():
             return False
-        return state.error is None or monotonic_s() >= self._new_until_s
+        return state.error is None or monotonic_s() >= self._hides_failure_until_s
 
     def _run_at_end(self, callback: Callable[[], object]) -> None:
         callbacks = self._callbacks
@@ -164,7 +165,7 @@ class Call(_Bases):
                 state.outcome.exception(timeout_s)
             except TimeoutError:
                 raise grpc.FutureTimeoutError from None
-        self._new_until_s = 0.0
+        self._hides_failure_until_s = 0.0
         return state
 
     def __repr__(self) -> str:
@@ -178,6 +179,9 @@ class BlockingCall(Call, private.BlockingCallError):
 
     def _is_over_for_callbacks(self) -> bool:
         return True
+
+    def __copy__(self) -> BlockingCall:
+        return self.as_blocking()
 
 
 class FutureCall(Call, private.RunningCallError):
@@ -205,7 +209,7 @@ class StreamCall(Call, private.StreamingCallError):
     def __next__(self) -> Any:
         if (response := self._call_state.read()) is not END:
             return response
-        self._new_until_s = 0.0
+        self._hides_failure_until_s = 0.0
         if (ran := self._callbacks_ran) is not None and not self._callbacks.is_current():
             ran.wait(_CALLBACKS_FIRST_S)
             self._callbacks_ran = None

@@ -14,6 +14,7 @@ from libevrpc.balancing.backoff import Backoff, BackoffPolicy
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.call.stream import ClientStream
 from libevrpc.channel.channel import Channel
+from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.future import Completion
 from libevrpc.client.method import MethodSpec
@@ -144,6 +145,10 @@ class _Watch:
         self._pause: Timer | None = None
         self._closed = False
         self._has_answered = False
+        self._has_warned = False
+        self._connection: ClientConnection | None = None  # whose end `_check_connection` awaits
+        self._running: ClientCall | None = None
+        channel.on_change = lambda: loop.post(self._check_connection)
         self._begin()
 
     def close(self) -> None:
@@ -151,7 +156,19 @@ class _Watch:
         self._closed = True
         if self._pause is not None:
             self._loop.cancel(self._pause)
+        self._channel.on_change = None
         self._channel.close("the server is no longer listed")
+
+    def _check_connection(self) -> None:
+        """Leave a connection that takes no more calls: the watch would delay its server's stop."""
+        connection = self._connection
+        if connection is None or (connection.down is None and not connection.going_away):
+            return
+        if self._running is None:  # the next server at this address may have a health service
+            self._connection = None
+            self._try_again("its connection has ended")
+        else:
+            connection.cancel(self._running)
 
     def _begin(self) -> None:
         self._pause = None
@@ -180,6 +197,8 @@ class _Watch:
         except RpcError as error:
             self._try_again(error.text)
         else:
+            self._connection = connection
+            self._running = call
             connection.start(call, frame)
 
     def _take_report(self, data: bytes) -> None:
@@ -194,6 +213,9 @@ class _Watch:
     def _take_end(self, call: ClientCall) -> None:
         assert call.stream is not None
         call.stream.end(None, drop=True)
+        connection = self._connection
+        self._connection = None
+        self._running = None
         if call.failure is not None:
             self._try_again(call.failure.text.removeprefix(f"{self._channel.endpoint.address}: "))
             return
@@ -201,10 +223,14 @@ class _Watch:
         reply = call.reply
         error = RpcError.from_errno(reply.error_code, reply.error_text, reply.user_fields)
         if reply.error_code and error.code is StatusCode.UNIMPLEMENTED:
-            text = "server has no health service, and counts as healthy peer=%s"
-            log.warning(text, self._channel.endpoint.address)
+            if not self._has_warned:
+                self._has_warned = True
+                text = "server has no health service, and counts as healthy peer=%s"
+                log.warning(text, self._channel.endpoint.address)
             self._report("")
-            self._channel.close("the server has no health service")
+            self._has_answered = True
+            self._connection = connection
+            self._check_connection()
         else:
             self._try_again(f"its health watch has ended: {reply.error_text or 'no error'}")
 

@@ -19,7 +19,7 @@ from libevrpc.grpc.calling.client import ChannelClient
 from libevrpc.grpc.calling.credentials import ChannelCredentials, secure_credentials
 from libevrpc.grpc.calling.options import ChannelOptions, our_target
 from libevrpc.grpc.installation import log_left_to_grpcio, warn_of_skipped_agents
-from libevrpc.grpc.options import Options, UnservedError, require_real_threads
+from libevrpc.grpc.options import Options, UnservedError, require_real_threads, with_hard_limit
 from libevrpc.registry.targets import parse_target
 
 Original = Callable[..., Any]
@@ -31,7 +31,10 @@ _FOR_ANY_SERVER = {
     "wire": "grpc",
     "token_file": "",
     "pass_metadata": (),
+    "compress": "none",
+    "checksum": False,
     "tls": "auto",
+    "tls_dns_identity": "name",
     **dict.fromkeys(("tls_ca_file", "tls_cert_file", "tls_key_file"), ""),
 }
 """The settings of a channel whose target is in grpcio's syntax. It may belong to any library, and
@@ -118,13 +121,14 @@ def _client(
         require_real_threads()
         credentials = None if read_credentials is None else read_credentials()
         is_secure = credentials is not None and not credentials.local
-        read = ChannelOptions([*(options or ()), *_GRPCIO_DEFAULTS], is_secure)
+        read = ChannelOptions([*with_hard_limit(options), *_GRPCIO_DEFAULTS], is_secure)
         settings = {} if is_own else _settings_like_grpcio(target, read)
         client = ChannelClient(target, credentials, read, compression, settings)
     except UnservedError as error:
         if is_own:
             raise
-        log_left_to_grpcio(f"the channel to {target!r}", error)
+        shown = re.sub(r"[^/]*@", "", str(target))  # without a user's password
+        log_left_to_grpcio(f"the channel to {shown!r}", error)
         return None
     warn_of_skipped_agents()
     client.is_installed = True
@@ -146,9 +150,10 @@ def _settings_like_grpcio(target: object, options: ChannelOptions) -> dict[str, 
     if options.unknown_policy:
         raise UnservedError(f"libevrpc has no balancing policy {options.unknown_policy}")
     options.use_proxy_variables()
+    settings = _FOR_ANY_SERVER | {"tls_server_name": options.settings["tls_server_name"] or ""}
     if target.startswith(("ipv4:", "ipv6:")) and not options.settings.get("balancer"):
-        return _FOR_ANY_SERVER | {"balancer": _PickFirst}
-    return _FOR_ANY_SERVER
+        return settings | {"balancer": _PickFirst}
+    return settings
 
 
 class _PickFirst(Balancer):

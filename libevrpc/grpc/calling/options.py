@@ -84,6 +84,7 @@ class ChannelOptions(OptionReader):
     Attributes:
         settings: ours, by their names.
         ignored: names of the options, and of the parts of the service config, without an effect.
+        overrides_name: the program has chosen the name that certificates must have.
         send_bytes_max, receive_bytes_max: of one message; None: not given.
         methods: by service and method; an empty name stands for all.
         unknown_policy: the balancing policies that were asked for, if we have none of them.
@@ -106,8 +107,11 @@ class ChannelOptions(OptionReader):
         agents = self.text("primary_user_agent"), "libevrpc", self.text("secondary_user_agent")
         self.user_agent = " ".join(filter(None, agents))
         override = self.text("ssl_target_name_override") if secure else ""
+        self.overrides_name = bool(override)
         self.authority = self.text("default_authority") or override
-        checked_name = override or re.sub(r":\d+$", "", self.authority)
+        checked_name = re.sub(r"^([^:]*):\d+$", r"\1", override) or re.sub(
+            r":\d+$", "", self.authority
+        )
         interval_s = self._seconds("keepalive_time_ms")
         timeout_s = self._seconds("keepalive_timeout_ms") or 20.0  # gRPC's "keepalive"
         self.silence_s_max = interval_s + timeout_s if interval_s else 0.0
@@ -122,6 +126,7 @@ class ChannelOptions(OptionReader):
         self.health_service: str | None = None
         self.proxy: ProxyRule | None = None
         self.reads_variables = False
+        self._unread_proxy = ""  # the place of an `http://` URL that is invalid
         self._read_proxy()
         self._choose_balancer([self.text("lb_policy_name")], "grpc.lb_policy_name")
         self._read_service_config(self.number("enable_retries") != 0)
@@ -137,10 +142,16 @@ class ChannelOptions(OptionReader):
         return next(filter(None, map(self.methods.get, names)), MethodConfig())
 
     def use_proxy_variables(self) -> None:
-        """Take the proxy from the environment, unless an option has decided."""
+        """Take the proxy from the environment, unless an option has decided.
+
+        Raises:
+            UnservedError: the URL of the proxy cannot be read. grpcio may still use it.
+        """
         if self.reads_variables and (name := proxy_variable()):
             self._use_proxy(os.environ[name], f"environment variable {name}")
         self.reads_variables = False
+        if self._unread_proxy:
+            raise UnservedError(f"libevrpc cannot read the proxy of {self._unread_proxy}")
 
     def _read_proxy(self) -> None:
         url = self.left.pop("grpc.http_proxy", None)  # an empty text means no proxy
@@ -153,6 +164,7 @@ class ChannelOptions(OptionReader):
         self.proxy = read_rule(url)
         if self.proxy is None:  # The URL may hold a password, so the warning omits it.
             self.ignored.append(f"{place}, which is no URL such as http://proxy.example.com:3128")
+            self._unread_proxy = place if url.startswith("http://") else ""
 
     def _seconds(self, name: str) -> float | None:
         value_ms = self.number(name)

@@ -41,10 +41,12 @@ def proxy_variable() -> str:
 def read_rule(url: str) -> ProxyRule | None:
     """Return the rule for the URL of an HTTP proxy. For any other URL, gRPC connects directly."""
     with contextlib.suppress(ValueError):
-        parts = urlsplit(url)
-        if parts.scheme == "http" and parts.hostname:
+        scheme, _, rest = url.partition("://")
+        user_info, _, address = rest.rpartition("@")  # `urlsplit` refuses brackets in a password
+        parts = urlsplit(f"//{address}")
+        if scheme.lower() == "http" and parts.hostname:
             endpoint = Endpoint(parts.hostname, parts.port or _DEFAULT_PORT)
-            proxy = HttpProxy(endpoint, unquote_to_bytes(parts.netloc.rpartition("@")[0]))
+            proxy = HttpProxy(endpoint, unquote_to_bytes(user_info))
             exempt = os.environ.get("no_grpc_proxy", os.environ.get("no_proxy", ""))  # noqa: SIM112
             entries = (each.strip().lower() for each in exempt.split(","))
             return ProxyRule(proxy, tuple(filter(None, entries)))
@@ -52,8 +54,9 @@ def read_rule(url: str) -> ProxyRule | None:
 
 
 def _covers(entry: str, host: str) -> bool:
-    """Return True if an entry of `no_proxy` is the end of a host, or a network that contains it."""
+    """Return True if an entry of `no_proxy` is a host, its domain, or a network with it."""
     with contextlib.suppress(ValueError):
         if "/" in entry:
             return ip_address(host) in ip_network(entry, strict=False)
-    return host.lower().endswith(entry)
+    # Up to version 1.82 at least, gRPC took any end of the name, even within a label.
+    return f".{host.lower()}".endswith(f".{entry.removeprefix('.')}")

@@ -19,6 +19,7 @@ from libevrpc.grpc.options import Options
 from libevrpc.grpc.serving.credentials import ServerCredentials
 from libevrpc.grpc.serving.methods import Handler, Methods
 from libevrpc.grpc.serving.options import beneath, translate
+from libevrpc.grpc.serving.own_health import CHECK, ready_check_of
 from libevrpc.grpc.serving.ports import AddedPorts
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.server.calls.limiter import Limiter
@@ -31,6 +32,8 @@ log = logging.getLogger(__name__)
 _REFUSING_WAIT_S = 0.1
 """How long a stop with a grace period waits for the ports to close. That takes longer only if the
 server has to leave a registry first, or has several processes."""
+_INSTALLED_QUEUE_MAX = 100_000
+"""grpcio refuses no call that waits for a thread, and an unchanged program may rely on that."""
 _GOAWAY_S = 0.1
 """How long an idle server waits for its peers to answer its GOAWAY, even without a grace period.
 Their answer to a closed socket would reset the connection, which proxies report as an error."""
@@ -40,8 +43,7 @@ class Host(RpcServer):
     """Takes its ports and services in grpcio's way; the arguments are those of `grpc.server`.
 
     Args:
-        usual: further defaults of settings, which files and variables override. Only the servers
-            of `install` have any.
+        is_installed: the program has called grpcio's own factory; see `install`.
 
     Attributes:
         started: `start` was called.
@@ -58,20 +60,22 @@ class Host(RpcServer):
         settings: Mapping[str, Any],
         *,
         on_loop: bool,
-        usual: Mapping[str, Any] | None = None,
+        is_installed: bool = False,
     ) -> None:
         if "listen" in settings:
             raise UsageError("argument listen: use add_insecure_port or add_secure_port")
         theirs, ours = _sorted(interceptors or (), on_loop)
         calls, defaults = translate(pool, options, compression, on_loop)
-        defaults |= usual or {}
-        calls = replace(calls, is_installed=usual is not None)
+        if is_installed:
+            defaults["queue_max"] = _INSTALLED_QUEUE_MAX
+            calls = replace(calls, is_installed=True)
+        self._is_installed = is_installed
         if theirs:  # they may authenticate callers, and would not guard addresses and error texts
             defaults["monitor_pages"] = False
         self._receive_bytes_max = calls.receive_bytes_max
         super().__init__(interceptors=ours, **beneath(defaults, settings))
         self.parts = parts_of(self)
-        if calls.is_installed:  # the log of a program that knows nothing of libevrpc stays as it is
+        if is_installed:  # the log of a program that knows nothing of libevrpc stays as it is
             self.parts.lifecycle.log_level = logging.DEBUG
         # The handlers may authenticate callers too, so error texts are shown only on request.
         if beneath({"monitor_pages": False}, settings).get("monitor_pages") is False:
@@ -103,6 +107,8 @@ class Host(RpcServer):
             takes_http2_metadata=False,
             grpc_request_bytes_max=self._receive_bytes_max,
             takes_any_grpc_subtype=True,
+            # Clients that check health would take our answer for that of the program.
+            has_grpc_builtins=not self._is_installed,
         )
         return open_adapters(wires, context)
 
@@ -176,6 +182,8 @@ class Host(RpcServer):
         with self._handlers_lock:
             self._serve_new()
             self.started = True
+        if self._is_installed and (check := ready_check_of(self._handlers.known(CHECK))):
+            self.parts.membership.use_ready_check(check, "the program's health service")
         self.parts.threads.tls = self.parts.threads.tls or self._ports.tls()
         super().start()
 

@@ -22,22 +22,19 @@ from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import ServerSettings, tls_mode
 from libevrpc.errors import ConfigError
 from libevrpc.grpc.installation import log_left_to_grpcio, warn_of_skipped_agents
-from libevrpc.grpc.options import Options, UnservedError, require_real_threads
+from libevrpc.grpc.options import Options, UnservedError, require_real_threads, with_hard_limit
 from libevrpc.grpc.serving import aio_servers, credentials, servers
 from libevrpc.grpc.serving.host import Host, ServerBase
 from libevrpc.grpc.serving.methods import Handler
-from libevrpc.grpc.serving.ports import require_served_address
+from libevrpc.grpc.serving.ports import require_served_port
 
 Original = Callable[..., Any]
-
-_DEFAULTS = {"queue_max": 100_000}
-"""grpcio refuses no call that waits for a thread, and an unchanged program may rely on that."""
 
 # -- credentials ----------------------------------------------------------------------------------
 
 _makers: weakref.WeakKeyDictionary[object, Callable[[], Any]] = weakref.WeakKeyDictionary()
-"""Makes the counterpart of each of grpcio's objects. The program gets grpcio's object, which any
-server that is left to grpcio can use."""
+"""For each credentials object of grpcio, the function that makes its counterpart. The program gets
+grpcio's object, which any server that is left to grpcio can use."""
 
 
 def _remembered(theirs: object, make_ours: Callable[[], object]) -> Any:
@@ -162,7 +159,14 @@ def _made(kind: type[_Paired], original: Original, given: tuple[Any, ...], on_lo
     try:
         require_real_threads()
         host = Host(
-            pool, interceptors, options, limit, compression, {}, on_loop=on_loop, usual=_DEFAULTS
+            pool,
+            interceptors,
+            with_hard_limit(options),
+            limit,
+            compression,
+            {},
+            on_loop=on_loop,
+            is_installed=True,
         )
     except UnservedError as error:
         _leave_to_grpcio("a server", error)
@@ -234,8 +238,8 @@ class _Paired(ServerBase):
         """See `ServerBase`."""
         address = address.decode() if isinstance(address, bytes) else address
         try:
-            require_served_address(address)
             ours = _ours(server_credentials)
+            require_served_port(address, ours)
         except UnservedError as error:
             _leave_to_grpcio(f"the port {address!r}", error)
             return int(self._their_server().add_secure_port(address, server_credentials))

@@ -84,6 +84,10 @@ class Methods:
         self._known |= by_path
         self._shadowed -= by_path.keys()
 
+    def known(self, path: str) -> Handler | None:
+        """Return the handler that was added for a path by generated code, if any."""
+        return self._known.get(path)
+
     def remove(self, service: str) -> None:
         """Find no handler of a service until it is added again."""
         self._removed.add(service)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 from collections.abc import Sequence
@@ -109,12 +110,20 @@ def _address_of(sock: socket.socket) -> _Address:
     return (name, 0) if sock.family == socket.AF_UNIX else name[:2]
 
 
-def require_served_address(address: str) -> None:
-    """Raise UnservedError for an address that only grpcio can read, such as `unix-abstract:`."""
+def require_served_port(address: str, credentials: ServerCredentials) -> None:
+    """Raise UnservedError for a port that only grpcio can serve, such as `unix-abstract:`."""
     try:
-        parse_endpoint(_respelled(address), listening=True)
+        endpoint = parse_endpoint(_respelled(address), listening=True)
     except ConfigError as error:
         raise UnservedError(str(error)) from None
+    if credentials.local is None or endpoint.path:
+        return
+    # grpcio listens anywhere with local credentials, and checks each connection instead.
+    with contextlib.suppress(ValueError):  # a name
+        is_local = endpoint.host == "localhost" or is_loopback(endpoint.host)
+        if is_local and credentials.local is grpc.LocalConnectionType.LOCAL_TCP:
+            return
+    raise UnservedError("its local credentials are for another kind of address")
 
 
 def _respelled(address: str) -> str:

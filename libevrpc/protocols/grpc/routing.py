@@ -100,7 +100,7 @@ def route(
     token_fits = context.token_fits(request.token or b"")
     if isinstance(entry, MissingMethod):
         is_probe = path == builtin.CHECK  # Kubernetes' probes cannot send a token.
-        if is_probe or (token_fits and path in builtin.PATHS):
+        if context.has_grpc_builtins and (is_probe or (token_fits and path in builtin.PATHS)):
             call.builtin = path
             call.message_bytes_max = builtin.REQUEST_BYTES_MAX
             call.receives_many = path not in (builtin.CHECK, builtin.WATCH)

@@ -10,19 +10,29 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
+from functools import cache
 from math import inf
-from threading import get_ident
+from threading import current_thread, get_ident, main_thread
 
 from libevrpc.clock import monotonic_s
 from libevrpc.native import accelerated
 from libevrpc.net.eventloop import LOOP_THREADS, EventLoop
 from libevrpc.net.transport import Transport
+from libevrpc.observe.failures import get_logger
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.executors.coroutines import CoroutineRunner
 from libevrpc.server.services.methods import FAST_HANDLER_S
+
+log = get_logger(__name__)
+
+_ENDING_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGALRM
+"""Programs give these signals handlers that raise, or that wait for the server to stop."""
+_SAFE_PACKAGES = "asyncio", "uvloop", "libevrpc"
+"""Their signal handlers only schedule work, except that `asyncio.run` raises at a second Ctrl-C."""
 
 
 class AsyncioHandover:
@@ -36,7 +46,8 @@ class AsyncioHandover:
         corked: transports to uncork after the first steps of those tasks.
         ticket: for the next turn; see `Poller.claim`.
         full_turn_s: from this instant on, a turn must also run the timers and the hook of the loop.
-        was_recalled: the pool thread has needed the loop for an inline handler.
+        has_calls: an async handler was called since the last check for that.
+        was_recalled: an inline handler has needed the loop, or a signal handler forbids its turns.
         is_over: the asyncio loop has noticed the end, so it is not blocked any more. Any thread.
     """
 
@@ -46,6 +57,7 @@ class AsyncioHandover:
         "calls",
         "corked",
         "full_turn_s",
+        "has_calls",
         "poller",
         "runner",
         "ticket",
@@ -59,7 +71,10 @@ class AsyncioHandover:
         self.poller = loop.poller
         self.runner = runner
         self._asyncio_loop = runner.loop
+        self.has_calls = True
         self._takeover_s = 2 * tick_s
+        self._check_calls_every_s = 2 * tick_s
+        self._check_calls_s = -inf
         self.ticket = loop.poller.ticket + 1  # the pool thread leaves the loop next
         # The loop may close its own descriptor before the asyncio loop has stopped watching.
         self._epoll = loop.duplicate_epoll()
@@ -89,6 +104,11 @@ class AsyncioHandover:
         self._uncork()
         self._post(self._unwatch)
 
+    def abandon(self) -> None:
+        """Close the descriptor only. In a forked child."""
+        self.is_over = True
+        self._epoll.close()
+
     def _post(self, step: Callable[[], None]) -> None:
         with contextlib.suppress(RuntimeError):  # the program has closed its loop
             self._asyncio_loop.call_soon_threadsafe(step, context=Context())
@@ -101,6 +121,12 @@ class AsyncioHandover:
     # -- on the asyncio loop ------------------------------------------------------------
 
     def _watch(self) -> None:
+        if name := _unsafe_signal():
+            _warn_of_signal(name)
+            if self.poller.claim(self.ticket):
+                self.was_recalled = True
+                self.poller.give_back()
+            return
         self._asyncio_loop.add_reader(self._epoll.fileno(), self.turn)
         self.turn()
 
@@ -148,18 +174,28 @@ class AsyncioHandover:
         """Run the jobs and timers of the loop, and leave it or give it back."""
         poller = self.poller
         due_s = self._loop.finish_foreign_turn()
-        if due_s is None or self.was_recalled:
+        if due_s is None or self.was_recalled or self._has_only_other_calls():
             poller.give_back()
             return
         # Without a further turn, the pool thread would be late for what is due within this time.
-        self.full_turn_s = due_s - self._takeover_s
-        is_near = poller.now_s >= self.full_turn_s
+        near_s = due_s - self._takeover_s
+        is_near = poller.now_s >= near_s
+        self.full_turn_s = min(near_s, self._check_calls_s)
         self.ticket = poller.leave()
         if is_near and due_s < self._timer_due_s:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_due_s = due_s
             self._timer = self._asyncio_loop.call_later(due_s - monotonic_s(), self._on_timer)
+
+    def _has_only_other_calls(self) -> bool:
+        """Return True if the turns have long had no async call. Other calls only wait for them."""
+        if self.poller.now_s < self._check_calls_s:
+            return False
+        self._check_calls_s = self.poller.now_s + self._check_calls_every_s
+        had_calls = self.has_calls
+        self.has_calls = False
+        return not had_calls
 
     def _after_first_steps(self, began_s: float, calls: int) -> None:
         # Behind slow handlers, a reply would wait longer than a shared send saves.
@@ -170,3 +206,26 @@ class AsyncioHandover:
         self._timer = None
         self._timer_due_s = inf
         self.turn()
+
+
+def _unsafe_signal() -> str:
+    """Return the name of a signal whose handler might raise or wait within a turn of this thread.
+
+    That would close the connection that is being read, with all its calls, or delay all others.
+    """
+    for number in _ENDING_SIGNALS if current_thread() is main_thread() else ():
+        handler = signal.getsignal(number)
+        function = getattr(handler, "func", handler)  # of a `partial`
+        package = str(getattr(function, "__module__", "")).partition(".")[0]
+        if callable(handler) and package not in _SAFE_PACKAGES:
+            return number.name
+    return ""
+
+
+@cache
+def _warn_of_signal(name: str) -> None:
+    log.warning(
+        "asyncio_reads has no effect, because the handler of %s could interrupt a read on the main"
+        " thread; start the loop with asyncio.run, and set handlers with loop.add_signal_handler",
+        name,
+    )

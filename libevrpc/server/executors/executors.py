@@ -104,8 +104,9 @@ class Executors:
         `TableCore.admit` repeats the first and the inline case as shortcuts. A test compares them.
         """
         entry = call.entry
-        if entry.is_async and self._on_asyncio is not None and not self._inline:
-            self._on_asyncio.calls.append(call)
+        if entry.is_async and (handover := self._on_asyncio) is not None and not self._inline:
+            handover.calls.append(call)
+            handover.has_calls = True
             return
         poller = self._loop.poller
         if entry.fast and poller.takes_jobs:
@@ -169,6 +170,8 @@ class Executors:
         self._coroutines = []
         self._batched = []
         self._inline = {}
+        if (handover := self._last_on_asyncio()) is not None:
+            handover.abandon()
 
     def _start_batched(self) -> None:
         """Pass the calls of this turn to each batcher together, so that they share a batch."""

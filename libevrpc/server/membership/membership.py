@@ -209,6 +209,12 @@ class Membership:
 
     # -- several processes --------------------------------------------------------------
 
+    def use_ready_check(self, check: ReadyCheck, name: str) -> None:
+        """Give a server without a `ready_check` this one, before its start."""
+        wanted = self._readiness.wanted
+        self._readiness = Readiness(check, self._announce, name)
+        self._readiness.wanted = wanted
+
     def publish_readiness(self, publish: Callable[[bool], object]) -> None:
         """Call `publish` now and after each change, with whether the process is ready."""
         with self._state.change_lock:

@@ -8,6 +8,8 @@ import grpc
 import pytest
 from h2 import events
 
+import libevrpc.grpc
+from libevrpc import ConfigError
 from unit_test.grpcio.differential.oracle import connect, outcome, same, serving
 from unit_test.support.grpcio_servers import handler
 from unit_test.support.http2 import EMPTY, Peer
@@ -18,6 +20,7 @@ from unit_test.support.rpc import WAIT_S
 pytestmark = pytest.mark.live
 
 ECHO = handler("unary_unary", lambda request, _: request)
+TOKEN = (("token", "x" * 1200),)
 LIMITS = [
     [("grpc.max_send_message_length", 2)],
     [("grpc.max_send_message_length", 3)],
@@ -26,12 +29,18 @@ LIMITS = [
     [("grpc.max_receive_message_length", -1)],
     [("grpc.max_receive_message_length", 2), ("grpc.max_receive_message_length", 3)],
     [("grpc.max_metadata_size", -1)],
+    [("grpc.absolute_max_metadata_size", -1)],
     [("grpc.absolute_max_metadata_size", 2**31 - 1)],
     [("grpc.default_compression_algorithm", 2)],
     [("grpc.default_compression_algorithm", 7)],
     [("grpc.keepalive_time_ms", 2**31 - 1)],
     [("unknown", 1)],
 ]
+
+
+def with_trailers(request, context):
+    context.set_trailing_metadata(TOKEN)
+    return request
 
 
 def test_limits_of_a_channel():
@@ -42,7 +51,7 @@ def test_limits_of_a_channel():
                 seen[str(options)] = outcome(channel, b"abc")
         return seen
 
-    with serving(grpc, M=ECHO) as site:
+    with serving(grpc, M=handler("unary_unary", with_trailers)) as site:
         assert set(same(program, site.address).values()) == {b"abc", "RESOURCE_EXHAUSTED"}
 
 
@@ -51,7 +60,7 @@ def test_limits_of_a_server():
         seen = {}
         for options in LIMITS:
             with serving(library, arguments={"options": options}, M=ECHO) as site:
-                seen[str(options)] = outcome(site.channel, b"abc")
+                seen[str(options)] = outcome(site.channel, b"abc", metadata=TOKEN)
         return seen
 
     assert set(same(program).values()) == {b"abc", "RESOURCE_EXHAUSTED"}
@@ -147,6 +156,8 @@ def through(library, proxy, target, options, **config):
         ("dns:///shop.invalid", "", {}, ("shop.invalid:443", None)),
         ("[::1]:1", "", {}, ("[::1]:1", None)),
         ("shop.invalid:1", "ada:pass@", {}, ("shop.invalid:1", "Basic YWRhOnBhc3M=")),
+        ("shop.invalid:1", "u:p[w@", {}, ("shop.invalid:1", "Basic dTpwW3c=")),
+        ("s" * 60 + ":50051", "", {}, ("s" * 60 + ":50051", None)),
         ("shop.invalid:1", "a:b%40c@", {}, ("shop.invalid:1", "Basic YTpiQGM=")),
         ("shop.invalid:1", "", {"loadBalancingPolicy": "round_robin"}, ("shop.invalid:1", None)),
     ],
@@ -176,6 +187,23 @@ def test_when_the_proxy_is_used(proxied, monkeypatch, url, more, variables, is_u
     options = [("grpc.http_proxy", url.format(proxy.address)), *more]
     response, asked = same(through, proxy, site.address, options)
     assert (response, bool(asked)) == (b"abc", is_used)
+
+
+@pytest.mark.parametrize(
+    ("entry", "is_used"), [("localhost", False), (".LocalHost", False), ("host", True)]
+)
+def test_no_proxy_names_whole_labels(proxied, monkeypatch, entry, is_used):
+    site, proxy = proxied
+    monkeypatch.setenv("no_proxy", entry)
+    options = [("grpc.http_proxy", f"http://{proxy.address}")]
+    target = site.address.replace("127.0.0.1", "localhost")
+    assert bool(through(libevrpc.grpc, proxy, target, options)[1]) == is_used
+
+
+def test_local_credentials_pass_no_proxy_on_another_machine():
+    options = [("grpc.http_proxy", "http://proxy.example.com:3128")]
+    with pytest.raises(ConfigError, match="no proxy on another machine"):
+        libevrpc.grpc.secure_channel("localhost:1", grpc.local_channel_credentials(), options)
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 407 Who\r\n\r\n", b"SSH-2.0\r\n", b""])

@@ -1,6 +1,7 @@
 """The order of a call's events, for seeded scripts of a handler and each way to read them."""
 
 import asyncio
+import copy
 import queue
 import random
 import re
@@ -200,7 +201,7 @@ def test_a_call_that_fails_at_once_runs_its_callback_later_unless_its_end_was_se
     monkeypatch, kind
 ):
     """Google's `ResumableBidiRpc` would lose a stream if its callback ran within `open`."""
-    monkeypatch.setattr("libevrpc.grpc.calling.futures._NEW_S", WAIT_S)
+    monkeypatch.setattr("libevrpc.grpc.calling.futures._FAILURE_HIDDEN_S", WAIT_S)
     threads = queue.SimpleQueue()
     with connect(libevrpc.grpc, "127.0.0.1:1") as channel:
         method = getattr(channel, kind)("/t.T/M")
@@ -248,3 +249,23 @@ def test_the_error_of_a_blocking_call_runs_a_callback_at_once():
         return seen
 
     assert same(program) == [threading.current_thread()]
+
+
+def test_the_error_of_a_blocking_call_can_be_copied():
+    def program(library):
+        with connect(library, "127.0.0.1:1") as channel, pytest.raises(grpc.RpcError) as caught:
+            channel.unary_unary("/t.T/M")(b"", timeout=-1)
+        return copy.copy(caught.value).code()
+
+    assert same(program) is grpc.StatusCode.DEADLINE_EXCEEDED
+
+
+def test_a_deserializer_that_fails_runs_once():
+    def program(library, address):
+        runs = []
+        with connect(library, address) as channel:
+            method = channel.unary_unary("/t.T/M", None, lambda data: runs.append(data) or 1 // 0)
+            return method.future(b"x", timeout=WAIT_S).code(), runs
+
+    with serving(grpc, M=handler("unary_unary", lambda request, _: request)) as site:
+        assert same(program, site.address) == (grpc.StatusCode.INTERNAL, [b"x"])

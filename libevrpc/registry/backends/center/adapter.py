@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
+from math import inf
 from typing import Any, assert_never
 
 from libevrpc.balancing.backoff import Backoff, BackoffPolicy
@@ -78,6 +79,8 @@ CLIENT_VNODES = 8
 _JOIN_S = 5.0
 _FLUSH_S = 1.0
 """How long `close` waits for the state file to be written."""
+_STORED_ONLY_S = 10.0
+"""A client that has reached no center by then warns: its stored map would hide a wrong setting."""
 _HURRY_S, _CHECK_S = 0.1, 0.4
 """A client that ends before its stored map is checked waits so long for the first center, and then
 so long for all of them."""
@@ -461,6 +464,7 @@ class CenterResolver(_CenterThread):
         if stored is None:
             self._checked.set()
         self._guard = threading.Thread(target=self._delay_exit, name="libevrpc-exit", daemon=False)
+        self._warn_s = monotonic_s() + _STORED_ONLY_S
         self._known = KnownEndpoints()
         self._others: tuple[str, ...] = ()
         self._passed_on: tuple[ClusterMap | None, bool] = (None, False)
@@ -564,6 +568,10 @@ class CenterResolver(_CenterThread):
             self._rounds_file.write_soon(cache.rounds.encode(cache.map, unix_s()))
         if cache.checked:
             self._checked.set()
+        if not (cache.reached or cache.usable is None) and monotonic_s() >= self._warn_s:
+            self._warn_s = inf
+            error = self.error_state()
+            log.warning("calls go to the stored servers: %s", one_line(error.text if error else ""))
 
     def _pass_on(self) -> None:
         """Give the client the servers of the usable map, unless it has them already."""
