@@ -13,10 +13,10 @@ import math
 import os
 import re
 import shlex
-from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import cache
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from functools import cache, lru_cache
 from pathlib import Path
-from typing import TypeVar, get_type_hints
+from typing import Any, TypeVar, cast, get_type_hints
 
 from libevrpc import compat
 from libevrpc.config.inifile import nearest, plain_value, read_ini, unquoted
@@ -35,8 +35,11 @@ TEST_PREFIX = f"{PREFIX}TEST_"
 RULES_BY_METHOD = (*ACCESS_SETTINGS, "concurrency_max")
 WARNINGS_MAX = 100
 """Most unknown variables that one process logs, and most files that it checks for a section."""
+_SETTINGS_KEPT_MAX = 16
+"""Some programs make a client for each call. Settings are immutable, so equal ones are shared."""
 
 AnySettings = TypeVar("AnySettings", bound=Settings)
+Pairs = tuple[tuple[str, Any], ...]
 
 
 def load_settings(
@@ -70,11 +73,16 @@ def load_settings(
     given = _from_environ(kind, environ) | _from_arguments(kind, arguments or {})
     places = {name: place for name, place in places.items() if name not in given}
     try:
-        values = in_file | given
-        return kind(**values).note_origins(values, places)
+        values = tuple((in_file | given).items())
+        return cast(AnySettings, _made(cast(Hashable, kind), values, tuple(places.items())))
     except MisfitError as exc:
         where = next((f"{places[name]}: " for name in exc.names if name in places), "")
         raise ConfigError(f"{where}[{kind.SECTION}] {exc}") from exc
+
+
+@lru_cache(_SETTINGS_KEPT_MAX)
+def _made(kind: type[Settings], values: Pairs, places: Pairs) -> Settings:
+    return kind(**dict(values)).note_origins(dict(values), dict(places))
 
 
 def parse_value(kind: type[Settings], name: str, text: str) -> object:
@@ -202,8 +210,14 @@ def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySetti
     """
     given = _from_arguments(type(settings), arguments)
     places = {name: place for name, place in settings.places().items() if name not in given}
-    given_names = settings.given_names().union(given)
-    return dataclasses.replace(settings, **given).note_origins(given_names, places)
+    names = settings.given_names().union(given)
+    copy = _replaced(settings, tuple(given.items()), names, tuple(places.items()))
+    return cast(AnySettings, copy)
+
+
+@lru_cache(_SETTINGS_KEPT_MAX)
+def _replaced(settings: Settings, values: Pairs, names: frozenset[str], places: Pairs) -> Settings:
+    return dataclasses.replace(settings, **dict(values)).note_origins(names, dict(places))
 
 
 def _from_environ(kind: type[Settings], environ: Mapping[str, str]) -> dict[str, object]:

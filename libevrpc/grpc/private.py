@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextvars
 import sys
 from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 from types import FunctionType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -216,6 +217,7 @@ def _parts(core: Any) -> Iterator[CredentialsPart]:
         yield Unreadable(kind)
 
 
+@cache
 def bundled_roots_file() -> str:
     """Return the file of the CAs that grpcio trusts by default, or nothing if it ships none."""
     path = Path(grpc.__file__).parent / "_cython" / "_credentials" / "roots.pem"

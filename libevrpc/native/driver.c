@@ -45,7 +45,8 @@ static PyMemberDef Router_members[] = {
     VALUE(Router, T_DOUBLE, credited_s),
     {0},
 };
-static PyMethodDef Router_methods[] = {METHOD(pick, pick, METH_FASTCALL), METHOD(succeeded, succeeded, METH_FASTCALL), {0}};
+static PyMethodDef Router_methods[] = {
+  METHOD(pick, pick, METH_FASTCALL), METHOD(succeeded, succeeded, METH_FASTCALL), {0}};
 DEFINE_TYPE(RouterCore, Router, NULL);
 
 /* -- a first try ----------------------------------------------------------------------------- */

@@ -138,7 +138,8 @@ PyObject *find_malformation(PyObject *reference, PyObject *const *arguments, siz
   PyObject *check = CONSTANT("protocols.http2.fields", check_cached);
   PyObject *found = names ? call_function(check, arguments[0], names) : NULL;
   PyObject *restricted = found ? PyTuple_GetItem(found, 1) : NULL;
-  PyObject *fault = restricted && fits_patterns(arguments[1], restricted) ? Py_NewRef(PyTuple_GET_ITEM(found, 0)) : NULL;
+  bool fits = restricted && fits_patterns(arguments[1], restricted);
+  PyObject *fault = fits ? Py_NewRef(PyTuple_GET_ITEM(found, 0)) : NULL;
   Py_XDECREF(names);
   Py_XDECREF(found);
   return fault || PyErr_Occurred() ? fault : PyObject_Vectorcall(reference, arguments, count, keywords);

@@ -28,7 +28,9 @@ static bool has_name(Site *site) {
   return !PyErr_Occurred() && (site->found || (site->found = PyUnicode_InternFromString(site->text)));
 }
 
-PyObject *attribute(PyObject *object, Site *site) { return has_name(site) ? PyObject_GetAttr(object, site->found) : NULL; }
+PyObject *attribute(PyObject *object, Site *site) {
+  return has_name(site) ? PyObject_GetAttr(object, site->found) : NULL;
+}
 
 typedef PyObject *FastCall(PyObject *, PyObject *const *, Py_ssize_t);
 static bool is_ours(PyTypeObject *type);
