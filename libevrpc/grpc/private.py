@@ -104,6 +104,9 @@ class HasCoreChannel:
             target=client.given_target.encode,
         )
 
+    def _get_registered_call_handle(self, method: str) -> None:
+        """Return no handle. The static methods of generated code ask for one (`_simple_stubs`)."""
+
 
 class HasInterceptorLists:
     """Keeps the interceptors of an asyncio channel in grpcio's four lists.

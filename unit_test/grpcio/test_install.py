@@ -646,3 +646,18 @@ def test_the_command_says_what_has_moved_and_what_cannot(run):
     assert "without quotes" in run("", command=(*RUN, "python app.py"), status=2)[1]
     isolated = *RUN, sys.executable, "-I", "-c", ""
     assert "keeps grpcio" in run("", command=isolated)[1]
+
+
+def test_calls_without_a_channel_of_their_own_are_served(run):
+    program = """
+        from grpc import _simple_stubs, experimental
+        server, address = serve()
+        for _ in range(2):  # the second call finds its channel in grpcio's cache
+            print(experimental.unary_unary(
+                b"echo", address, "/t.T/M", insecure=True, timeout=10, _registered_method=True
+            ).decode())
+        print(*(maker(each) for each, _ in _simple_stubs.ChannelCache.get()._mapping.values()))
+        server.stop(None).wait()
+        """
+    words = run(HELPERS, program)[0]
+    assert (words[:2], set(words[2:])) == (["echo", "echo"], {"libevrpc"})
