@@ -47,12 +47,14 @@ def run_blocking(
     payload: Sized,
     call: ClientCall | None = None,
     oneway: LoopDriver | None = None,
+    parse_error: Exception | None = None,
 ) -> Any:
     """Make a call in the caller's thread and return the response.
 
     Args:
         call: its first try, if that is done already.
         oneway: goes on with a one-way call whose request cannot be sent at once.
+        parse_error: what the parser has raised for the reply of `call`.
 
     Raises:
         RpcError: the call failed.
@@ -86,7 +88,7 @@ def run_blocking(
         now_s = monotonic_s()
         step = attempts.after(call, now_s)
         if isinstance(step, Reply):
-            return attempts.finish(step, now_s)
+            return attempts.finish(step, now_s, parse_error)
         call = None
         now_s = _pause_or_fail(attempts, step)
 

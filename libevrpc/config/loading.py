@@ -351,6 +351,7 @@ _PLATFORM = re.compile(
     r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$"
 )
 """Variables that Kubernetes sets for a service called libevrpc-server or the like."""
+_NOT_FOR_SETTINGS = TEST_PREFIX, f"{PREFIX}PURE", f"{PREFIX}RUN_VERBOSE"
 _warned: set[str] = set()
 """Unknown variables that this process has logged."""
 
@@ -369,7 +370,7 @@ def warn_of_unknown_variables(
     """
     for variable in environ:
         upper = variable.upper()
-        if not upper.startswith(PREFIX) or variable.startswith((TEST_PREFIX, f"{PREFIX}PURE")):
+        if not upper.startswith(PREFIX) or variable.startswith(_NOT_FOR_SETTINGS):
             continue
         if variable == compat.VARIABLE or _PLATFORM.search(upper):
             continue

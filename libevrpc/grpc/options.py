@@ -17,7 +17,8 @@ RECEIVE_BYTES_MAX = 4 * MIB
 """GRPC_DEFAULT_MAX_RECV_MESSAGE_LENGTH."""
 
 _HARD_METADATA_BYTES = 16 * KIB
-"""The least default of `absolute_max_metadata_size`, by channel_arg_names.h of gRPC."""
+"""The default of `absolute_max_metadata_size` is this or 1.25 times `max_metadata_size`, whichever
+is more, by channel_arg_names.h of gRPC."""
 
 
 class UnservedError(ConfigError):
@@ -102,6 +103,6 @@ def with_hard_limit(options: Options | None) -> list[Any]:
     grpcio refuses only some of the calls between the two. The first of two equal options counts.
     """
     given = list(options or ())
-    if any(each[0] == "grpc.max_metadata_size" for each in given):
-        given.append(("grpc.absolute_max_metadata_size", _HARD_METADATA_BYTES))
+    if (soft := OptionReader(given).number("max_metadata_size")) is not None:
+        given.append(("grpc.absolute_max_metadata_size", max(_HARD_METADATA_BYTES, soft * 5 // 4)))
     return given

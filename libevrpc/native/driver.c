@@ -128,8 +128,9 @@ static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, 
   return call;
 }
 
-/* As `Attempts.after` and the decoding of `finish`; NULL without an exception unless the reply is a plain result. */
-static PyObject *response_of(PyObject *options, PyObject *call, PyObject *driver) {
+/* As `Attempts.after` and the decoding of `finish`; NULL without an exception unless the reply is a plain result.
+   `parse_error` gets what a parser of the program has raised, so that it does not run again. */
+static PyObject *response_of(PyObject *options, PyObject *call, PyObject **parse_error) {
   PyObject *reply = GET(call, reply);
   PyObject *spec = GET(options, spec);
   PyObject *router = GET(options, router);
@@ -142,8 +143,8 @@ static PyObject *response_of(PyObject *options, PyObject *call, PyObject *driver
   PyObject *parse = GET(spec, from_string) == Py_None ? GET(spec, parse) : GET(spec, from_string);
   PyObject *response = call_function(parse, GET(reply, payload), NULL);
   if (!response) {
-    bool is_programs = driver && GET(spec, from_string) == Py_None && PyErr_ExceptionMatches(PyExc_Exception);
-    if (is_programs) PUT(driver, parse_error, take_exception()); /* its parser must not run again */
+    bool is_programs = GET(spec, from_string) == Py_None && PyErr_ExceptionMatches(PyExc_Exception);
+    if (is_programs) *parse_error = take_exception();
     else if (!forgiven()) FINALLY(DO(released, router, endpoint, GET(call, started_s)));
     return NULL;
   }
@@ -186,11 +187,15 @@ PyObject *run_blocking(PyObject *reference, PyObject *const *arguments, size_t c
   PyObject *started = PyFloat_FromDouble(monotonic_s());
   PyObject *picked = pick_first(options, started);
   PyObject *call = picked ? try_on(picked, options, payload, started, NULL) : NULL;
-  PyObject *response = call ? response_of(options, call, NULL) : NULL;
+  PyObject *parse_error = NULL;
+  PyObject *response = call ? response_of(options, call, &parse_error) : NULL;
   if (response) note_end(options, call);
   if (PyErr_Occurred()) Py_CLEAR(response);
-  if (!response && !PyErr_Occurred())
-    response = PyObject_Vectorcall(reference, (PyObject *[]){options, payload, call}, call ? 3 : 2, NULL);
+  if (!response && !PyErr_Occurred()) {
+    PyObject *given[] = {options, payload, call ? call : Py_None, Py_None, parse_error ? parse_error : Py_None};
+    response = PyObject_Vectorcall(reference, given, 5, NULL);
+  }
+  Py_XDECREF(parse_error);
   Py_XDECREF(started);
   Py_XDECREF(picked);
   Py_XDECREF(call);
@@ -247,7 +252,9 @@ PyObject *end_first_try(PyObject *reference, PyObject *const *arguments, size_t 
   PyObject *driver = arguments[0];
   PyObject *call = arguments[1];
   bool is_awaited = GET(driver, attempts) == Py_None && PyObject_Size(GET(driver, unclaimed)) > 0;
-  PyObject *response = is_awaited ? response_of(GET(driver, options), call, driver) : NULL;
+  PyObject *parse_error = NULL;
+  PyObject *response = is_awaited ? response_of(GET(driver, options), call, &parse_error) : NULL;
+  if (parse_error) PUT(driver, parse_error, parse_error);
   if (!response && !PyErr_Occurred()) return PyObject_Vectorcall(reference, arguments, count, keywords);
   FINALLY(drop(pop(GET(driver, running), call)));
   if (response) end_with(driver, call, response);

@@ -555,11 +555,12 @@ def test_names_in_certificates_count_as_on_grpcio(run):
             return call(grpc.secure_channel(f"127.0.0.1:{port}", trusting, options)) == "echo"
 
         print(outcome(issuer.issue_cert("shop.test"), "shop.test:443"))
+        print(outcome(issuer.issue_cert("::1"), "[::1]:443"))
         common = issuer.issue_cert("127.0.0.2", common_name="shop.test")
         print(outcome(common, "shop.test"), outcome(common, "shop.test", "default_authority"))
         """
     for command in ((), RUN):
-        assert run(HELPERS, TLS, program, command=command)[0] == ["True", "True", "False"]
+        assert run(HELPERS, TLS, program, command=command)[0] == ["True", "True", "True", "False"]
 
 
 def test_a_server_answers_no_health_check_that_grpcio_would_not(run):
@@ -605,25 +606,48 @@ def test_the_readiness_follows_the_programs_health_service(run, servicer):
         soft = [("grpc.max_metadata_size", 1000)]
         print(grpc.server(None, options=soft).rpc_server.settings.header_bytes_max)
         print(grpc.insecure_channel("127.0.0.1:1", soft).client.settings.header_bytes_max)
+        soft = [(b"grpc.max_metadata_size", 32000)]
+        print(grpc.server(None, options=soft).rpc_server.settings.header_bytes_max)
         """,
     )
-    assert words == ["True", "False", "100000", "16384", "16384"]
+    assert words == ["True", "False", "100000", "16384", "16384", "40000"]
+
+
+def test_the_readiness_calls_no_code_of_the_program(run):
+    program = """
+        import functools, types
+        from grpc_health.v1.health import HealthServicer
+        from libevrpc.grpc.serving.own_health import ready_check_of
+
+        def logged(function):
+            return functools.wraps(function)(lambda *given: function(*given))
+
+        class Decorated(HealthServicer):
+            Check = logged(HealthServicer.Check)
+
+        for check in (HealthServicer().Check, logged(HealthServicer().Check), Decorated().Check):
+            print(ready_check_of(types.SimpleNamespace(unary_unary=check)) is not None)
+        """
+    assert run(program)[0] == ["True", "False", "False"]
 
 
 def test_more_cases_that_stay_with_grpcio(run):
     words, errors = run(
         HELPERS,
         """
-        print(maker(grpc.insecure_channel("http://ada:secret@127.0.0.1:1")))
+        print(maker(grpc.insecure_channel("http://ada:secret/x@127.0.0.1:1")))
         server = grpc.server(None)
         uds = grpc.local_server_credentials(grpc.LocalConnectionType.UDS)
         print(server.add_secure_port("127.0.0.1:0", uds) > 0, maker(server.theirs))
+        server = grpc.server(None)
+        server.add_secure_port("unix:local.sock", grpc.local_server_credentials())  # for TCP
+        print(maker(server.theirs))
         os.environ["https_proxy"] = "http://127.0.0.1:port"
         print(maker(grpc.insecure_channel("127.0.0.1:1")))
         """,
     )
-    assert words == ["grpc", "True", "grpc", "grpc"]
-    assert errors.count("grpcio serves") == 3
+    assert words == ["grpc", "True", "grpc", "grpc", "grpc"]
+    assert errors.count("grpcio serves") == 4
     assert "secret" not in errors
 
 
@@ -641,11 +665,27 @@ def test_a_python_without_grpcio_finds_none_and_keeps_its_own_folder(run, tmp_pa
 
 
 def test_the_command_says_what_has_moved_and_what_cannot(run):
-    assert "uses libevrpc" in run("import grpc", command=(*RUN, "--verbose"))[1]
+    program = "import grpc; grpc.insecure_channel('127.0.0.1:1')"
+    assert run(program, command=(*RUN, "--verbose"))[1].endswith("uses libevrpc\n")
     assert "LIBEVRPC_SERVER_REGISTRY" in run("", command=(*RUN, "--registry", "x"), status=2)[1]
     assert "without quotes" in run("", command=(*RUN, "python app.py"), status=2)[1]
-    isolated = *RUN, sys.executable, "-I", "-c", ""
+    isolated = *RUN, sys.executable, "-B", "-uI", "-c", ""
     assert "keeps grpcio" in run("", command=isolated)[1]
+    assert not run("", command=(*RUN, sys.executable, "-c", "", "-I"))[1]
+
+
+def test_other_users_of_the_import_system(run):
+    program = """
+        import importlib.machinery, pkgutil, sys
+        class Hook:
+            find_spec = importlib.machinery.PathFinder.find_spec
+        sys.meta_path.insert(0, Hook())
+        import grpc
+        print(type(grpc.insecure_channel("127.0.0.1:1")).__module__.partition(".")[0])
+        finder = pkgutil.get_importer(next(each for each in sys.path if each.endswith("preload")))
+        print(finder.find_spec("acme"), finder.find_module("acme"))  # as pkg_resources asks
+        """
+    assert run(program)[0] == ["libevrpc", "None", "None"]
 
 
 def test_calls_without_a_channel_of_their_own_are_served(run):

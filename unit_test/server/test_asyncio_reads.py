@@ -156,6 +156,20 @@ def test_other_calls_alone_do_not_keep_the_loop_on_asyncio(monkeypatch):
             assert monotonic_s() < until_s
 
 
+def test_steady_async_calls_keep_the_loop_on_asyncio(no_takeover, readers, monkeypatch):
+    def with_frequent_checks(handover, *given):
+        init(handover, *given)
+        handover._check_calls_every_s = 0.0  # noqa: SLF001
+
+    init = asyncio_handover.AsyncioHandover.__init__
+    monkeypatch.setattr(asyncio_handover.AsyncioHandover, "__init__", with_frequent_checks)
+    with Site() as site:
+        for _ in range(100):
+            site.call("echo")
+        # A turn without a call, as for a heartbeat, may end the handover now and then.
+        assert readers.count("libevrpc-asyncio") > 80
+
+
 def test_a_forked_child_keeps_no_descriptor_of_the_loop(no_takeover):
     def count_epolls():
         return list(open_files().values()).count("anon_inode:[eventpoll]")
@@ -404,6 +418,7 @@ def test_the_main_thread_makes_no_turn_that_a_signal_handler_could_interrupt(
     finally:
         signal.signal(signal.SIGUSR2, before)
     assert set(readers) == {"libevrpc-loop-0"}
+    assert pool_of(own)[0].loop.poller.ticket <= 2, "the loop is offered only once"
     assert caplog.text.count("asyncio_reads has no effect, because the handler of SIGUSR2") == 1
 
 

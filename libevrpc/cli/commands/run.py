@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import signal
 import sys
+from itertools import takewhile
 from typing import NoReturn
 
 from libevrpc.cli import preload
@@ -44,7 +46,7 @@ def run(given: argparse.Namespace) -> NoReturn:
         raise UsageError("name a command, as in: libevrpc run python server.py")
     if given.registry is not None:
         raise UsageError("settings come from the environment: set LIBEVRPC_SERVER_REGISTRY")
-    if os.path.basename(words[0]).startswith("python") and words[1:2] in (["-E"], ["-I"]):
+    if os.path.basename(words[0]).startswith("python") and _ignores_variables(words[1:]):
         print("libevrpc run: with -E or -I, Python keeps grpcio", file=sys.stderr)
     folder = os.path.dirname(os.path.abspath(preload.__file__))
     paths = filter(None, (folder, os.environ.get("PYTHONPATH")))
@@ -63,3 +65,9 @@ def run(given: argparse.Namespace) -> NoReturn:
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
+
+
+def _ignores_variables(arguments: list[str]) -> bool:
+    """Return True if Python's first flags without a value include -E or -I, as `-u -I` or `-uI`."""
+    flags = takewhile(re.compile("-[bBdEiIOPqRsSuvx]+").fullmatch, arguments)
+    return not {"E", "I"}.isdisjoint("".join(flags))

@@ -15,34 +15,39 @@ from importlib.util import spec_from_file_location
 _STAND_IN = os.path.join(os.path.dirname(os.path.abspath(__file__)), "grpc.py")
 
 
-class _StandInFinder:
-    """A finder for `sys.meta_path`."""
+def _holds_a_stand_in(folder: object) -> bool:  # another copy of libevrpc may have added its own
+    return os.path.normpath(str(folder)).endswith(os.path.join("libevrpc", "cli", "preload"))
 
-    @staticmethod
-    def find_spec(name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
+
+class _StandInFinder:
+    """A finder for `sys.meta_path`, and for this folder, where it hides all other files."""
+
+    def find_spec(
+        self, name: str, path: object = None, target: object = None
+    ) -> "ModuleSpec | None":
         """Return the stand-in as a package with grpcio's modules, if there is such a package."""
-        real = PathFinder.find_spec(name) if name == "grpc" else None
+        if name != "grpc":
+            return None
+        real = PathFinder.find_spec(
+            name, [each for each in sys.path if not _holds_a_stand_in(each)]
+        )
         if real is None or real.origin is None:
             return None
         folders = real.submodule_search_locations
         return spec_from_file_location(name, _STAND_IN, submodule_search_locations=folders)
 
-
-class _EmptyFolder:
-    """A finder for `sys.path_importer_cache`, which finds nothing."""
-
-    def find_spec(self, name: str, target: object = None) -> None:
-        """Return None."""
+    def find_module(self, name: str, path: object = None) -> None:
+        """Return None. `pkg_resources` of setuptools 59 asks this after `find_spec`."""
 
 
 def _take_over() -> None:
+    finder = _StandInFinder()
     # The folder stays in `sys.path`, of which some programs make their children's `PYTHONPATH`.
-    for each in sys.path:  # another copy of libevrpc may have added its own
-        if os.path.normpath(str(each)).endswith(os.path.join("libevrpc", "cli", "preload")):
-            sys.path_importer_cache[each] = _EmptyFolder()
+    for each in filter(_holds_a_stand_in, sys.path):
+        sys.path_importer_cache[each] = finder
     # The hooks of agents come earlier in the list, and must see the import.
     place = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else len(sys.meta_path)
-    sys.meta_path.insert(place, _StandInFinder)
+    sys.meta_path.insert(place, finder)
 
 
 def _run_hidden_module() -> None:

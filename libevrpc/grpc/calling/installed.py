@@ -127,7 +127,7 @@ def _client(
     except UnservedError as error:
         if is_own:
             raise
-        shown = re.sub(r"[^/]*@", "", str(target))  # without a user's password
+        shown = re.sub(r"^(\w+://)?.*@", r"\1", str(target))  # without a user's password
         log_left_to_grpcio(f"the channel to {shown!r}", error)
         return None
     warn_of_skipped_agents()

@@ -109,9 +109,7 @@ class ChannelOptions(OptionReader):
         override = self.text("ssl_target_name_override") if secure else ""
         self.overrides_name = bool(override)
         self.authority = self.text("default_authority") or override
-        checked_name = re.sub(r"^([^:]*):\d+$", r"\1", override) or re.sub(
-            r":\d+$", "", self.authority
-        )
+        checked_name = _host_of(override or self.authority)
         interval_s = self._seconds("keepalive_time_ms")
         timeout_s = self._seconds("keepalive_timeout_ms") or 20.0  # gRPC's "keepalive"
         self.silence_s_max = interval_s + timeout_s if interval_s else 0.0
@@ -267,3 +265,9 @@ def _duration_s(text: str) -> float:
     if not re.fullmatch(r"\d*\.?\d+s", text):
         raise ValueError(f"{text!r} is no duration, such as 0.5s")
     return float(text[:-1])
+
+
+def _host_of(authority: str) -> str:
+    """Return a name without its port, and an IPv6 address without its brackets."""
+    found = re.fullmatch(r"\[(.*)\](?::\d+)?|([^:]*):\d+", authority)
+    return authority if found is None else found[1] or found[2] or ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from types import MethodType
 from typing import Any
 
 from libevrpc.server.membership.readiness import CheckFailedError
@@ -18,8 +19,9 @@ def ready_check_of(handler: Any) -> Callable[[], bool] | None:
 
     Any other handler may do work, which its program does not expect every second.
     """
-    function = getattr(handler, "unary_unary", None)
-    if getattr(function, "__module__", "") not in _MODULES or function is None:
+    function: Any = getattr(handler, "unary_unary", None)
+    # A decorator's wrapper has copied `__module__`, but has the globals of its own module.
+    if type(function) is not MethodType or _module_of(function.__func__) not in _MODULES:
         return None
 
     def check() -> bool:
@@ -32,6 +34,10 @@ def ready_check_of(handler: Any) -> Callable[[], bool] | None:
         return True
 
     return check
+
+
+def _module_of(function: object) -> object:
+    return getattr(function, "__globals__", {}).get("__name__")
 
 
 def _result_of(coroutine: Any) -> Any:

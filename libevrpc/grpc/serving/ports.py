@@ -116,11 +116,15 @@ def require_served_port(address: str, credentials: ServerCredentials) -> None:
         endpoint = parse_endpoint(_respelled(address), listening=True)
     except ConfigError as error:
         raise UnservedError(str(error)) from None
-    if credentials.local is None or endpoint.path:
+    if credentials.local is None:
+        return
+    if endpoint.path and credentials.local is grpc.LocalConnectionType.UDS:
         return
     # grpcio listens anywhere with local credentials, and checks each connection instead.
     with contextlib.suppress(ValueError):  # a name
-        is_local = endpoint.host == "localhost" or is_loopback(endpoint.host)
+        is_local = not endpoint.path and (
+            endpoint.host == "localhost" or is_loopback(endpoint.host)
+        )
         if is_local and credentials.local is grpc.LocalConnectionType.LOCAL_TCP:
             return
     raise UnservedError("its local credentials are for another kind of address")

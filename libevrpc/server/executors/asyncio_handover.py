@@ -3,7 +3,7 @@
 A call of an async handler then changes no thread. The asyncio loop watches the loop's epoll set,
 and owns the loop only during a turn, in which no handler runs. The pool thread stands by, and takes
 its loop back if there is no turn for a tick, whether the asyncio loop is idle, blocked or closed.
-So heartbeats, deadlines and health checks never depend on the asyncio loop.
+So a blocked asyncio loop delays heartbeats, deadlines and health checks by two ticks at most.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class AsyncioHandover:
         ticket: for the next turn; see `Poller.claim`.
         full_turn_s: from this instant on, a turn must also run the timers and the hook of the loop.
         has_calls: an async handler was called since the last check for that.
-        was_recalled: an inline handler has needed the loop, or a signal handler forbids its turns.
+        was_recalled: an inline handler has needed the loop.
         is_over: the asyncio loop has noticed the end, so it is not blocked any more. Any thread.
     """
 
@@ -123,8 +123,8 @@ class AsyncioHandover:
     def _watch(self) -> None:
         if name := _unsafe_signal():
             _warn_of_signal(name)
+            self.runner.may_make_turns = False
             if self.poller.claim(self.ticket):
-                self.was_recalled = True
                 self.poller.give_back()
             return
         self._asyncio_loop.add_reader(self._epoll.fileno(), self.turn)

@@ -26,13 +26,15 @@ class CoroutineRunner:
     Attributes:
         loop: runs the tasks.
         tasks: of the calls whose handlers may be running. On the loop.
+        may_make_turns: False once an `AsyncioHandover` has found an unsafe signal handler.
     """
 
-    __slots__ = ("_stopped", "_thread", "loop", "tasks")
+    __slots__ = ("_stopped", "_thread", "loop", "may_make_turns", "tasks")
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
         self.loop = loop or _new_loop()
         self.tasks: dict[ServerCall, asyncio.Task[bool]] = {}
+        self.may_make_turns = True
         self._stopped = False
         self._thread: threading.Thread | None = None
         if loop is None:

@@ -101,7 +101,7 @@ class Executors:
     def start(self, call: ServerCall) -> None:
         """Run the call now, or after this turn of the loop.
 
-        `TableCore.admit` repeats the first and the inline case as shortcuts. A test compares them.
+        `TableCore.admit` repeats the fast and the inline case as shortcuts. A test compares them.
         """
         entry = call.entry
         if entry.is_async and (handover := self._on_asyncio) is not None and not self._inline:
@@ -201,7 +201,7 @@ class Executors:
         if not is_busy or is_blocked or self._handover is not None:
             return
         runner = self._find_runner()
-        if runner is None or runner.loop.is_closed():
+        if runner is None or not runner.may_make_turns or runner.loop.is_closed():
             return
         from libevrpc.server.executors.asyncio_handover import AsyncioHandover
 

@@ -265,7 +265,11 @@ def test_a_deserializer_that_fails_runs_once():
         runs = []
         with connect(library, address) as channel:
             method = channel.unary_unary("/t.T/M", None, lambda data: runs.append(data) or 1 // 0)
+            for blocking in (method, method.with_call):
+                with pytest.raises(grpc.RpcError) as caught:
+                    blocking(b"b", timeout=WAIT_S)
+                assert caught.value.code() is grpc.StatusCode.INTERNAL
             return method.future(b"x", timeout=WAIT_S).code(), runs
 
     with serving(grpc, M=handler("unary_unary", lambda request, _: request)) as site:
-        assert same(program, site.address) == (grpc.StatusCode.INTERNAL, [b"x"])
+        assert same(program, site.address) == (grpc.StatusCode.INTERNAL, [b"b", b"b", b"x"])
