@@ -140,11 +140,11 @@ static PyObject *response_of(PyObject *options, PyObject *call, PyObject **parse
   if (needs_conversion || GET(reply, compress_type) != zero) return NULL;
   double now_s = monotonic_s();
   PyObject *endpoint = GET(call, endpoint);
-  PyObject *parse = GET(spec, from_string) == Py_None ? GET(spec, parse) : GET(spec, from_string);
+  bool is_programs = GET(spec, from_string) == Py_None;
+  PyObject *parse = is_programs ? GET(spec, parse) : GET(spec, from_string);
   PyObject *response = call_function(parse, GET(reply, payload), NULL);
   if (!response) {
-    bool is_programs = GET(spec, from_string) == Py_None && PyErr_ExceptionMatches(PyExc_Exception);
-    if (is_programs) *parse_error = take_exception();
+    if (is_programs && PyErr_ExceptionMatches(PyExc_Exception)) *parse_error = take_exception();
     else if (!forgiven()) FINALLY(DO(released, router, endpoint, GET(call, started_s)));
     return NULL;
   }
