@@ -14,6 +14,7 @@ from launch.process import free_ports
 from center.embed import CenterNode
 from unit_test.grpcio.differential.oracle import serving
 from unit_test.support.grpcio_servers import handler, no_leak  # noqa: F401 - a fixture
+from unit_test.support.parallel import TRACING
 from unit_test.support.proxy import connect_proxy
 from unit_test.support.rpc import WAIT_S
 
@@ -65,7 +66,7 @@ def run(tmp_path):
         done = subprocess.run(
             [*command, sys.executable, "program.py"],
             cwd=tmp_path,
-            env=kept | variables,
+            env=kept | TRACING | variables,
             capture_output=True,
             text=True,
             timeout=5 * WAIT_S,
@@ -701,3 +702,40 @@ def test_calls_without_a_channel_of_their_own_are_served(run):
         """
     words = run(HELPERS, program)[0]
     assert (words[:2], set(words[2:])) == (["echo", "echo"], {"libevrpc"})
+
+
+def test_the_stand_in_alone_finds_no_grpcio_or_another_package(run, tmp_path):
+    (tmp_path / "agent").mkdir()
+    (tmp_path / "agent/sitecustomize.py").touch()  # it hides ours, and runs no other
+    (tmp_path / "other/grpc").mkdir(parents=True)
+    (tmp_path / "other/grpc/__init__.py").write_text("name = 'other'")
+    program = """
+        import os, sys
+        sys.path[:] = [each for each in sys.path if not os.path.isdir(f"{each}/grpc")]
+        try:
+            import grpc
+        except ModuleNotFoundError as error:
+            print(error.name)
+        sys.path.append("other")
+        import grpc
+        print(grpc.name, "libevrpc" in sys.modules)
+        """
+    launcher = "sh", "-c", 'PYTHONPATH="agent:$PYTHONPATH" exec "$@"', "sh"
+    assert run(program, command=(*RUN, *launcher)) == (["grpc", "other", "False"], "")
+
+
+def test_an_error_of_a_hidden_sitecustomize_is_shown(run, tmp_path):
+    (tmp_path / "agent").mkdir()
+    (tmp_path / "agent/sitecustomize.py").write_text("import missing_agent")
+    launcher = "sh", "-c", 'PYTHONPATH="$PYTHONPATH:agent" exec "$@"', "sh"
+    assert "missing_agent" in run("", command=(*RUN, *launcher))[1]
+
+
+def test_the_preloaded_modules_do_nothing_under_their_own_names(run):
+    program = """
+        import sys
+        finders = list(sys.meta_path)
+        import libevrpc.cli.preload.grpc, libevrpc.cli.preload.sitecustomize
+        print(sys.meta_path == finders, "grpc" in sys.modules)
+        """
+    assert run(program, command=()) == (["True", "False"], "")

@@ -33,6 +33,8 @@ FOLDER = "LIBEVRPC_TEST_RUN"
 """Environment variable with the folder that the processes of a run share."""
 TRACED = "COVERAGE_PROCESS_CONFIG"
 """Environment variable by which coverage traces the programs that are started."""
+TRACING = {name: value for name, value in os.environ.items() if name == TRACED}
+"""Add this to the environment of a program that coverage is to trace; others are not traced."""
 GROUPS = "groups"
 """File in that folder: test -> group."""
 PATIENT_S = 240

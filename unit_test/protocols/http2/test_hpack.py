@@ -52,6 +52,7 @@ def test_our_blocks_need_no_state_and_may_be_joined():
         ("0f300161", "beyond the table"),
         ("000561", "cut short"),
         ("ff", "cut short"),
+        ("3f", "cut short"),
         ("ff808080808001", "five bytes"),
         ("8220", "behind a field"),
         ("3fe21f", "above 4096"),
