@@ -739,3 +739,20 @@ def test_the_preloaded_modules_do_nothing_under_their_own_names(run):
         print(sys.meta_path == finders, "grpc" in sys.modules)
         """
     assert run(program, command=()) == (["True", "False"], "")
+
+
+def test_secure_asyncio_channels_move_over_unless_only_grpcio_can_serve_them(run):
+    program = """
+        async def main():
+            server = grpc.server(ThreadPoolExecutor(2), handlers())
+            port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
+            server.start()
+            for options in ([], [("grpc.lb_policy_name", "weighted_round_robin")]):
+                async with grpc.aio.secure_channel(f"127.0.0.1:{port}", trusting, options) as made:
+                    echo = await made.unary_unary("/t.T/M")(b"echo", timeout=10)
+                    print(maker(made), echo.decode())
+            server.stop(None).wait()
+
+        asyncio.run(main())
+        """
+    assert run(HELPERS, TLS, program)[0] == ["libevrpc", "echo", "grpc", "echo"]
