@@ -487,7 +487,7 @@ def test_what_programs_observe_beside_the_calls_is_as_on_grpcio(run):
     program = """
         import logging, queue, threading
         logging.basicConfig(level=logging.INFO, stream=sys.stdout)
-        ends, hold, cancelled = queue.SimpleQueue(), threading.Event(), threading.Event()
+        ends, hold = queue.SimpleQueue(), threading.Event()
 
         def read(requests):
             try:
@@ -497,8 +497,9 @@ def test_what_programs_observe_beside_the_calls_is_as_on_grpcio(run):
 
         def answer_early(requests, context):
             if next(requests) == b"hold":
-                context.add_callback(lambda: cancelled.set())
-                cancelled.wait(10)
+                ended = threading.Event()
+                if context.add_callback(ended.set):
+                    ended.wait(10)
             threading.Timer(0.2, read, [requests]).start()
             return b""
 
