@@ -1,5 +1,6 @@
 """A loop has one owner at a time, and the thread that stands by takes it over from a slow job."""
 
+import contextlib
 import runpy
 import select
 import sys
@@ -31,6 +32,23 @@ def test_a_ticket_is_claimed_once(poller):
     assert (poller.owner, poller.ticket) == (0, ticket)
     assert [poller.claim(each) for each in (ticket + 1, ticket, ticket)] == [False, True, False]
     assert poller.owner == threading.get_ident()
+
+
+@pytest.mark.parametrize("calls_before", range(6))
+def test_a_signal_within_a_claim_does_not_lose_the_loop(poller, calls_before):
+    ticket, passing = poller.leave(), list(range(calls_before))
+
+    def raise_as_a_handler(frame, event, argument):  # Python runs handlers when a call returns
+        if event == "c_return" and frame.f_code.co_name == "claim":
+            if not passing:
+                raise KeyboardInterrupt
+            passing.pop()
+
+    sys.setprofile(raise_as_a_handler)
+    with contextlib.suppress(KeyboardInterrupt):
+        poller.claim(ticket)
+    sys.setprofile(None)
+    assert poller.owner == threading.get_ident() or poller.claim(ticket)
 
 
 def test_jobs_run_in_order_without_the_loop_and_may_fail(poller, failures):

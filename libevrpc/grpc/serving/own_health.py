@@ -7,6 +7,7 @@ from collections.abc import Callable
 from types import MethodType
 from typing import Any
 
+from libevrpc.grpc.private import module_of
 from libevrpc.server.membership.readiness import CheckFailedError
 
 CHECK = "/grpc.health.v1.Health/Check"
@@ -20,8 +21,7 @@ def ready_check_of(handler: Any) -> Callable[[], bool] | None:
     Any other handler may do work, which its program does not expect every second.
     """
     function: Any = getattr(handler, "unary_unary", None)
-    # A decorator's wrapper has copied `__module__`, but has the globals of its own module.
-    if type(function) is not MethodType or _module_of(function.__func__) not in _MODULES:
+    if type(function) is not MethodType or module_of(function.__func__) not in _MODULES:
         return None
 
     def check() -> bool:
@@ -34,10 +34,6 @@ def ready_check_of(handler: Any) -> Callable[[], bool] | None:
         return True
 
     return check
-
-
-def _module_of(function: object) -> object:
-    return getattr(function, "__globals__", {}).get("__name__")
 
 
 def _result_of(coroutine: Any) -> Any:
