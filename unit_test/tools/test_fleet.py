@@ -45,9 +45,18 @@ def test_growth_is_measured(size, figure):
 
 def test_only_mistakes_about_running_servers_count_and_each_once():
     roster = Roster()
-    roster.note_change("stopped:1", running=False)
+    roster.note_stop("stopped:1")
     for address in ("stopped:1", "running:1"):
         for suspected in (False, True, True):
             roster.note_listed(address, suspected)
         roster.note_removed(address)
     assert roster.counts() == {"listed": 0, "false_removals": 1, "false_suspicions": 1}
+
+
+def test_a_stop_excuses_one_removal():
+    roster = Roster()
+    roster.note_stop("restarted:1")
+    for mistakes in (0, 1):
+        roster.note_listed("restarted:1")
+        roster.note_removed("restarted:1")
+        assert roster.counts()["false_removals"] == mistakes

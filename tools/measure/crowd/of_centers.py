@@ -174,12 +174,12 @@ class Servers:
         """Start or stop a server; return the moment."""
         with self._loop.lock:
             server, now_s = self._servers[address], monotonic_s()
-            self._roster.note_change(address, running)
             server.running = running
             if running:
                 server.report.session = str(now_s)
                 server.resume()
             else:
+                self._roster.note_stop(address)
                 goodbye = center_pb2.GoodbyeRequest(address=address, session=server.report.session)
                 server.send("Goodbye", 2, goodbye)
             return now_s

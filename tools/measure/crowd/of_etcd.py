@@ -150,7 +150,8 @@ class Servers:
         """Start or stop a server; return the moment."""
         with self._loop.lock:
             server, now_s = self._servers[address], monotonic_s()
-            self._roster.note_change(address, running)
+            if not running:
+                self._roster.note_stop(address)
             server.running = running
             server.store()
             return now_s

@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-import math
-
-from libevrpc.clock import monotonic_s
-
 EVERYWHERE = "fleet.Everywhere"
 """The service that every server offers beside its own, as with health checks or reflection."""
-LATE_S = 2.0
-"""The removal of a stopped server may be seen this long after its next start."""
 
 
 class Roster:
@@ -17,23 +11,27 @@ class Roster:
 
     def __init__(self) -> None:
         self._suspected: dict[str, bool] = {}  # of each listed server
-        self._excused_until_s: dict[str, float] = {}
+        self._stopped: set[str] = set()  # until their removal is seen
         self._removals = self._suspicions = 0
 
-    def note_change(self, address: str, running: bool) -> None:
-        """Note that a server starts or stops on purpose."""
-        self._excused_until_s[address] = monotonic_s() + LATE_S if running else math.inf
+    def note_stop(self, address: str) -> None:
+        """Note that a server stops on purpose, so that its next removal is no mistake.
+
+        On a busy machine, that removal may be seen seconds after the server has started again.
+        """
+        self._stopped.add(address)
 
     def note_listed(self, address: str, suspected: bool = False) -> None:
         """Note that the system lists a server."""
         if suspected and not self._suspected.get(address):
-            self._suspicions += self._runs(address)
+            self._suspicions += address not in self._stopped
         self._suspected[address] = suspected
 
     def note_removed(self, address: str) -> None:
         """Note that the system no longer lists a server."""
         if self._suspected.pop(address, None) is not None:
-            self._removals += self._runs(address)
+            self._removals += address not in self._stopped
+            self._stopped.discard(address)
 
     def counts(self) -> dict[str, int]:
         """Return how many servers are listed now, and the mistakes so far."""
@@ -42,6 +40,3 @@ class Roster:
             "false_removals": self._removals,
             "false_suspicions": self._suspicions,
         }
-
-    def _runs(self, address: str) -> bool:
-        return monotonic_s() > self._excused_until_s.get(address, -math.inf)
