@@ -3,6 +3,7 @@
 const readline = require("node:readline");
 const grpc = require("@grpc/grpc-js");
 require("@grpc/grpc-js-xds").register();
+const { loadXxhashApi } = require("@grpc/grpc-js-xds/build/src/xxhash");
 
 const client = new grpc.Client(process.argv[2], grpc.credentials.createInsecure());
 const same = (bytes) => bytes;
@@ -32,6 +33,7 @@ async function keepCalling() {
 }
 
 async function main() {
+  await loadXxhashApi(); // docs/howto/other-languages.md gives the reason
   keepCalling();
   for await (const line of readline.createInterface({ input: process.stdin })) {
     let left = Number(line);
