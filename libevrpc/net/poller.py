@@ -176,7 +176,7 @@ class Poller:
             self.running = job
             try:
                 ticket = self.leave()
-            except MemoryError:  # the job runs in the next turn
+            except NO_MEMORY:  # the job runs in the next turn
                 self.jobs.appendleft(job)
                 self.running = None
                 raise

@@ -343,11 +343,11 @@ class Transport(TransportCore):
         return offset < self.bytes_out
 
     def acknowledged_bytes(self) -> int:
-        """Return how many of `bytes_out` the peer's machine has received, at least. Any thread.
+        """Return how many of `bytes_out` the peer's machine has received. Any thread.
 
-        The kernel's queue includes the overhead of TLS and of Unix sockets, so the number is exact
-        only when that queue is empty. Until then it can also be too high on Windows, which reports
-        only a part of the queue. It is 0 once the socket is shut.
+        The number is exact only when the kernel's queue is empty. Until then it can be too low,
+        because that queue includes the overhead of TLS and of Unix sockets, or too high on Windows,
+        which reports only a part of the queue. It is 0 once the socket is shut.
         """
         with self.send_lock:
             if self._ended:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from libevrpc import RpcServer
+from libevrpc.cli.output import print_json
 from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
@@ -77,6 +78,13 @@ def test_a_closed_output_causes_no_traceback(serving: Any) -> None:
         assert program.stderr is not None
         assert program.stderr.read() == ""
     assert program.returncode == 1
+
+
+def test_json_is_dropped_quietly_without_a_standard_output(monkeypatch, capsys):
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", None)  # as after `>&-` in a shell
+        print_json({"name": "é"})
+    assert capsys.readouterr() == ("", "")
 
 
 class Tricky:

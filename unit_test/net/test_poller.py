@@ -83,7 +83,8 @@ def test_the_loop_returns_to_the_thread_that_stands_by(poller, blocks):
     assert (poller.running, list(poller.jobs)) == ((slow, [later]) if blocks else (None, []))
 
 
-def test_a_lack_of_memory_loses_neither_a_job_nor_a_wake_up():
+@pytest.mark.parametrize("error", [MemoryError, SystemError])
+def test_a_lack_of_memory_loses_neither_a_job_nor_a_wake_up(error):
     """Only in Python do these steps need memory, so the test loads a copy without C."""
 
     class Unclaimed(dict):
@@ -97,14 +98,14 @@ def test_a_lack_of_memory_loses_neither_a_job_nor_a_wake_up():
 
     with mock.patch.object(native, "replaceable", lambda reference: reference):
         reference = runpy.run_path(sys.modules["libevrpc.net.poller"].__file__)["Poller"]
-    lacks, done = [MemoryError], []
+    lacks, done = [error], []
     poller = reference(SimpleNamespace(poll=lambda *_: []), None)
     poller._unclaimed = Unclaimed()  # noqa: SLF001
     poller.jobs.append(SimpleNamespace(run=lambda: done.append("job")))
-    with pytest.raises(MemoryError):
+    with pytest.raises(error):
         poller.poll(0.0, True)
     assert poller.poll(0.0, True)
-    lacks.append(MemoryError)
+    lacks.append(error)
     poller._unclaimed = {}  # noqa: SLF001
     poller._alarm = SimpleNamespace(put=lambda _: fail_once() or done.append("wake-up"))  # noqa: SLF001
     poller.give_back()

@@ -419,10 +419,11 @@ def test_the_pool_thread_gets_its_loop_back_after_a_lack_of_memory(start, monkey
     assert not failures
 
 
+@pytest.mark.parametrize("error", [MemoryError, SystemError])
 @pytest.mark.usefixtures("no_takeover")
-def test_replies_that_a_worker_cannot_send_end_their_connection(start, monkeypatch):
+def test_replies_that_a_worker_cannot_send_end_their_connection(start, monkeypatch, error):
     def fail(transport):
-        raise MemoryError
+        raise error
 
     service = start()
     hand_over(service)

@@ -343,7 +343,7 @@ class _Uncork:
     def run(self) -> None:
         try:
             self.transport.uncork()
-        except MemoryError:  # the held replies may be lost, and their callers would wait
+        except NO_MEMORY:  # the held replies may be lost, and their callers would wait
             self.transport.close("its replies could not be sent")
             log_failure(log, "replies cannot be sent peer=%s", self.transport.peer)
 
