@@ -82,10 +82,13 @@ class Fleet:
 
     def start_servers(self, make: Any, *more: object) -> None:
         self.reporter = self._stack.enter_context(Remote(make, self.nodes, self.servers, *more))
+        self._await_listed(len(self.servers))
+
+    def _await_listed(self, count: int) -> None:
         wait_until(
-            lambda: self.reporter.call("counts")["listed"] == len(self.servers),
+            lambda: self.reporter.call("counts")["listed"] == count,
             REGISTER_S,
-            lambda: f"all servers\n{self.cluster.logs()[-4000:]}",
+            lambda: f"{count} servers\n{self.cluster.logs()[-4000:]}",
         )
 
     def start_clients(self, make: Any) -> None:
@@ -112,7 +115,10 @@ class Fleet:
         """Start or stop a server; return the time until the last client of its services knows."""
         self.ask_clients("expect_change", (service, EVERYWHERE), address, running)
         began_s: float = self.reporter.call("change", address, running)
-        return self.last_client_s() - began_s
+        took_s = self.last_client_s() - began_s
+        # The roster must see each change, or it could not tell planned removals from mistakes.
+        self._await_listed(len(self.servers) - (not running))
+        return took_s
 
     def leader(self) -> int:
         """Return the leader. Ask only after an election, since a status lists all servers."""

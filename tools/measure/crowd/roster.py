@@ -17,7 +17,7 @@ class Roster:
     def note_stop(self, address: str) -> None:
         """Note that a server stops on purpose, so that its next removal is no mistake.
 
-        On a busy machine, that removal may be seen seconds after the server has started again.
+        The server must not start again before that removal has been noted.
         """
         self._stopped.add(address)
 
