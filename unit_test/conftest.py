@@ -12,6 +12,7 @@ pytest_plugins = [
     "unit_test.support.clock",
     "unit_test.support.leak",
     "unit_test.support.loopback",
+    "unit_test.support.memory",
     "unit_test.support.net",
     "unit_test.support.parallel",
     "unit_test.support.rpc",

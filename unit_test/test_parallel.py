@@ -97,6 +97,7 @@ QUICKENED = """
 import subprocess
 import sys
 
+import coverage
 import pytest
 from hypothesis import given, settings, strategies
 
@@ -112,14 +113,33 @@ def test_with_coverage_paused():
     pass
 
 
+def is_traced():
+    if sys.version_info >= (3, 14):
+        return coverage.Coverage.current() is not None
+    return sys.gettrace() is not None
+
+
+def test_memory(memory_used):
+    assert not is_traced()
+    with memory_used() as memory:
+        kept = bytearray(100_000)
+        bytearray(200_000)
+    assert len(kept) <= memory.kept_bytes < 110_000
+    assert 300_000 <= memory.peak_bytes < 310_000
+
+
+def test_coverage_goes_on():
+    assert is_traced()
+
+
 def test_programs():
     words = [sys.executable, "-c", "import sys; print('coverage' in sys.modules)"]
     assert subprocess.run(words, capture_output=True, text=True, check=True).stdout == "False\\n"
 """
 
 
-def test_saving_time_neither_traces_programs_nor_disturbs_hypothesis(tmp_path: Path) -> None:
-    plugins = ["unit_test.support.parallel", "unit_test.support.speed"]
+def test_coverage_leaves_programs_hypothesis_and_measured_memory_alone(tmp_path: Path) -> None:
+    plugins = [f"unit_test.support.{name}" for name in ("memory", "parallel", "speed")]
     (tmp_path / "conftest.py").write_text(f"pytest_plugins = {plugins}\n")
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = untraced\nfilterwarnings = error\n")
     (tmp_path / "test_quickened.py").write_text(QUICKENED)

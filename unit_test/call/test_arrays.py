@@ -3,7 +3,6 @@
 import asyncio
 import json
 import threading
-import tracemalloc
 
 import numpy
 import pytest
@@ -63,17 +62,14 @@ def test_an_array_has_a_checksum(site, arrays):
     assert proxy.total(ones()) == MIB // 2
 
 
-def test_both_ends_together_hold_one_copy_of_a_borrowed_argument(world, site, arrays):
+def test_both_ends_together_hold_one_copy_of_a_borrowed_argument(world, site, arrays, memory_used):
     world.link(site.served.address).bytes_per_s = 100 * MIB
     proxy = site.client().proxy(Arrays, borrow_arrays=True)
     array = ones(8 * MIB)
     proxy.total(array[:1])
-    tracemalloc.start()
-    try:
+    with memory_used() as memory:
         assert proxy.total(array) == len(array)
-        assert tracemalloc.get_traced_memory()[1] < 1.3 * array.nbytes
-    finally:
-        tracemalloc.stop()
+    assert memory.peak_bytes < 1.3 * array.nbytes
 
 
 @pytest.mark.parametrize("wire", ["prpc"])

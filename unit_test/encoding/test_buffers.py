@@ -1,7 +1,6 @@
 """A long message is collected with one copy at most, and its array uses the same memory."""
 
 import gc
-import tracemalloc
 import weakref
 from dataclasses import dataclass
 from typing import Any
@@ -33,15 +32,6 @@ def collected(message, is_msgpack=True, step=3000):
     return buffer.getvalue()
 
 
-def peak_of(work):
-    tracemalloc.start()
-    try:
-        work()
-        return tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
-
-
 @pytest.mark.parametrize("size", [10, SHARED_BYTES_MIN + 1, MIB])
 @pytest.mark.parametrize("is_msgpack", [False, True])
 def test_a_message_arrives_as_bytes(size, is_msgpack):
@@ -50,10 +40,14 @@ def test_a_message_arrives_as_bytes(size, is_msgpack):
     assert (type(found), found) == (bytes, message)
 
 
-def test_memory_follows_what_has_arrived_and_is_handed_over():
-    assert peak_of(lambda: new_buffer(64 * MIB, True).write(bytes(100_000))) < MIB
+def test_memory_follows_what_has_arrived_and_is_handed_over(memory_used):
+    with memory_used() as memory:
+        new_buffer(64 * MIB, True).write(bytes(100_000))
+    assert memory.peak_bytes < MIB
     message = bytes(4 * MIB)
-    assert peak_of(lambda: collected(message)) < 4.2 * MIB
+    with memory_used() as memory:
+        collected(message)
+    assert memory.peak_bytes < 4.2 * MIB
 
 
 @pytest.mark.parametrize("before", range(16))
@@ -113,8 +107,15 @@ def test_long_arrays_are_lent_and_give_the_same_bytes():
     assert bytes(pieces) == codec.encode(value)
     borrowed = [part for part in pieces.parts if is_borrowed(part)]
     assert [numpy.shares_memory(each, ARRAY) for each in borrowed] == [True, False, True]
-    assert peak_of(lambda: codec.lend({"a": [ARRAY]})) < SIZE / 8
     assert codec.lend({"a": [ARRAY[:5]]}) == codec.encode({"a": [ARRAY[:5]]})
+
+
+def test_a_lent_array_is_not_copied(memory_used):
+    codec = Codec(dict[str, list[numpy.ndarray]])
+    codec.lend({"a": [ARRAY]})  # fills the caches
+    with memory_used() as memory:
+        codec.lend({"a": [ARRAY]})
+    assert memory.peak_bytes < SIZE / 8
 
 
 def test_bytes_that_look_like_an_array_are_not_taken_for_one():

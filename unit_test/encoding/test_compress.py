@@ -5,7 +5,6 @@ from __future__ import annotations
 import gzip
 import random
 import sys
-import tracemalloc
 import zlib
 
 import pytest
@@ -63,15 +62,11 @@ def test_sizes_about_a_step_come_back_whole(kind: int, size: int) -> None:
 
 
 @pytest.mark.parametrize("kind", PACKED)
-def test_a_bomb_is_noticed_one_step_above_the_limit(kind: int) -> None:
+def test_a_bomb_is_noticed_one_step_above_the_limit(kind, memory_used):
     bomb = compress(kind, bytes(8 * MIB))
-    tracemalloc.start()
-    try:
+    with memory_used() as memory:
         assert refusal(kind, bomb, MIB) == f"body inflates to over {MIB} bytes, the limit"
-        _, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak_bytes < 2 * MIB
+    assert memory.peak_bytes < 2 * MIB
 
 
 @pytest.mark.parametrize("kind", PACKED)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import tracemalloc
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -46,17 +45,9 @@ def counted(value: Any) -> int:
     return 2 if isinstance(value, msgpack.ExtType) else 1
 
 
-def peak_of_refusing(load: Callable[[bytes], Any], bomb: bytes) -> int:
-    """Return the bytes of memory that it took."""
-    tracemalloc.start()
-    try:
-        with pytest.raises(
-            BoundError, match=f"^more than {values.VALUES_MAX} values in one message$"
-        ):
-            load(bomb)
-        return tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
+def check_refused(load: Callable[[bytes], Any], bomb: bytes) -> None:
+    with pytest.raises(BoundError, match=f"^more than {values.VALUES_MAX} values in one message$"):
+        load(bomb)
 
 
 def check_msgpack_count(value: Any, times: int) -> None:
@@ -136,17 +127,19 @@ def test_json_is_counted_exactly_and_never_too_low_in_any_pieces_or_encoding(
     ],
     ids=["lists", "maps", "heads"],
 )
-def test_sixteen_megabytes_of_empty_containers_are_never_made(
-    bomb: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sixteen_megabytes_of_empty_containers_are_never_made(bomb, monkeypatch, memory_used):
     monkeypatch.setattr(values, "VALUES_MAX", VALUES_MAX // 16)  # tracemalloc slows the counting
-    assert peak_of_refusing(load_msgpack, bomb) < 1 << 20
+    with memory_used() as memory:
+        check_refused(load_msgpack, bomb)
+    assert memory.peak_bytes < 1 << 20
 
 
 @pytest.mark.parametrize("part", [b"[],", b"{},", b'"",', b"0,", b"[ ],"])
-def test_sixteen_megabytes_of_empty_json_are_never_made(part: bytes) -> None:
+def test_sixteen_megabytes_of_empty_json_are_never_made(part, memory_used):
     bomb = b"[" + part * ((1 << 24) // len(part)) + b"0]"
-    assert peak_of_refusing(load_json, bomb) < 2 * len(bomb)  # it is copied without commas
+    with memory_used() as memory:
+        check_refused(load_json, bomb)
+    assert memory.peak_bytes < 2 * len(bomb)  # it is copied without commas
 
 
 def test_large_messages_pass() -> None:

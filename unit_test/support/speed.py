@@ -95,9 +95,10 @@ def pytest_runtest_teardown(
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Run tests with the mark `sim` or `untraced` without tracing."""
+    """Run a test without tracing if it has the mark `sim` or `untraced`, or measures memory."""
     trace, of_threads = sys.gettrace(), threading.gettrace()
-    if not any(map(item.get_closest_marker, ("sim", "untraced"))):
+    is_marked = any(map(item.get_closest_marker, ("sim", "untraced")))
+    if not is_marked and "memory_used" not in getattr(item, "fixturenames", ()):
         return (yield)
     if trace is None:
         with coverage_paused():

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -104,16 +102,11 @@ def nested(count: int) -> bytes:
     ],
     ids=["empty lists", "lists of lists", "numbers", "short lists", "map", "text", "deep"],
 )
-def test_junk_takes_no_more_memory_than_its_own_length(junk: Callable[[], bytes]) -> None:
+def test_junk_takes_no_more_memory_than_its_own_length(junk, memory_used):
     message = junk()
-    tracemalloc.start()
-    try:
-        with pytest.raises(ProtocolError):
-            codec.decode(message)
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak < 2_000_000
+    with memory_used() as memory, pytest.raises(ProtocolError):
+        codec.decode(message)
+    assert memory.peak_bytes < 2_000_000
 
 
 def test_a_long_message_carries_a_map() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -223,15 +222,13 @@ def test_fields_that_were_not_sent_are_counted_with_their_own(
         raw.decode(list[Wide])
 
 
-def test_short_messages_make_no_large_lists() -> None:
-    tracemalloc.start()
-    refusal(slice_of(OWN, INT) + value_of(OWN, uint(10**9)))
-    array = array_of(66, INT, 10**9)
-    [raw] = values_of(array + struct_of(67, ("A", 66)) + value_of(67, b"\0", bare=True))
-    assert raw.decode() == {"A": None}
-    _, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    assert peak < 1 << 20
+def test_short_messages_make_no_large_lists(memory_used):
+    with memory_used() as memory:
+        refusal(slice_of(OWN, INT) + value_of(OWN, uint(10**9)))
+        array = array_of(66, INT, 10**9)
+        [raw] = values_of(array + struct_of(67, ("A", 66)) + value_of(67, b"\0", bare=True))
+        assert raw.decode() == {"A": None}
+    assert memory.peak_bytes < 1 << 20
 
 
 def defining(count: int, times: int) -> Iterator[bytes]:

@@ -2,7 +2,6 @@
 
 import contextlib
 import threading
-import tracemalloc
 
 import pytest
 from fuzz.oracle.conversations import server_engine
@@ -67,20 +66,15 @@ FLOODS = {
 }
 
 
-@pytest.mark.untraced
 @pytest.mark.parametrize("kind", FLOODS)
-def test_a_flood_takes_little_memory(kind):
+def test_a_flood_takes_little_memory(kind, memory_used):
     data, wire = FLOODS[kind](), Wire(server_engine(clock=float))
-    tracemalloc.start()
-    try:
+    with memory_used() as memory:
         for at in range(0, len(data), 2**15):
             if 0 in wire.feed(data[at : at + 2**15]).errors():
                 break
-        peak_bytes = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
     assert wire.errors()[0] == "ENHANCE_YOUR_CALM"
-    assert peak_bytes < 4 * 2**20
+    assert memory.peak_bytes < 4 * 2**20
 
 
 @pytest.mark.live

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
-
 import pytest
 
 from libevrpc.errors import Errno, ProtocolError
@@ -52,17 +50,13 @@ def test_the_same_call_reads_the_same_from_memory() -> None:
     assert first == second
 
 
-def test_memory_of_calls_is_bounded() -> None:
+def test_memory_of_calls_is_bounded(memory_used):
     decoder = server()
     names = [f"m{each}" for each in range(20_000)]
     data = b"".join(frame(call(method=each.encode()) + ID_7) for each in names)
-    tracemalloc.start()
-    try:
+    with memory_used() as memory:
         assert [event.method for event in decoder.receive_data(data)] == names
-        kept_bytes, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert kept_bytes < 500_000  # a head for each name would take megabytes
+    assert memory.kept_bytes < 500_000  # a head for each name would take megabytes
 
 
 def test_long_names_are_read() -> None:
@@ -213,16 +207,12 @@ def test_reply_id_that_is_no_plain_varint_is_read_in_full() -> None:
 # -- sizes ------------------------------------------------------------------------------
 
 
-def test_announced_sizes_are_not_believed() -> None:
+def test_announced_sizes_are_not_believed(memory_used):
     decoder = PrpcDecoder("server", MessageLimits())
     head = b"PRPC" + (60_000_000).to_bytes(4, "big") + (10).to_bytes(4, "big")
-    tracemalloc.start()
-    try:
+    with memory_used() as memory:
         assert decoder.receive_data(head + b"x") == []
-        _, peak_bytes = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak_bytes < 100_000
+    assert memory.peak_bytes < 100_000
     assert decoder.buffered_bytes == 13
     assert decoder.mid_message
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
-
 import pytest
 
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, RpcError
@@ -50,16 +48,12 @@ def test_plain_reply_says_success_by_an_empty_response() -> None:
     assert encode_reply(7, b"hi") == b"PRPC" + bytes.fromhex("00000006 00000004 1200 2007 6869")
 
 
-def test_memory_of_timeouts_is_bounded() -> None:
+def test_memory_of_timeouts_is_bounded(memory_used):
     encoder = PrpcEncoder("a.B", "C")
-    tracemalloc.start()
-    try:
+    with memory_used() as memory:
         for timeout_ms in range(10_000):
             encoder.encode(1, b"", timeout_ms, None, None)
-        kept_bytes, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert kept_bytes < 50_000
+    assert memory.kept_bytes < 50_000
 
 
 @pytest.mark.parametrize("width", [1, 2, 3, 4])
