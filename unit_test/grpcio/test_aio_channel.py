@@ -162,12 +162,16 @@ async def test_errors(connect, service):
 
 @pytest.mark.parametrize("how", ["call", "task", "reader", "close"])
 @on_a_loop
-async def test_cancel(connect, service, how):
+async def test_cancel(bare, connect, service, how):
     async with connect(service.address) as channel:
         call = (channel.unary_stream(DOWN) if how == "reader" else channel.unary_unary(ONE))(
             b"wait"
         )
         call.add_done_callback((ends := asyncio.Queue()).put_nowait)
+        if how == "reader" and bare is aio.insecure_channel:
+            # grpcio leaves the call running if its reader is cancelled just as the headers arrive:
+            # `_read` in grpc/aio/_call.py waits for them outside its `try`.
+            await call.initial_metadata()
         task = asyncio.ensure_future(call.read() if how == "reader" else call)
         await entered(service)
         assert (call.done(), call.cancelled()) == (False, False)
