@@ -234,7 +234,7 @@ def listen_error(endpoint: Endpoint, exc: OSError) -> ConfigError:
     """Return the error for a failed bind, with what to do about it."""
     hint = ""
     if exc.errno == errno.EADDRINUSE:
-        hint = "; another process listens there: choose another port, or 0 for a free one"
+        hint = "; this or another process listens there: choose another port, or 0 for a free one"
         if endpoint.path:
             hint = "; another process or file is there: choose another path"
     elif exc.errno == errno.EADDRNOTAVAIL:

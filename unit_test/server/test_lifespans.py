@@ -272,6 +272,12 @@ def test_the_port_for_probes_serves_nothing_else_and_outlasts_bad_peers(monkeypa
             RpcServer("127.0.0.1:0", probe_listen=f"{HOST}:{port}").start()
 
 
+def test_one_port_for_calls_and_probes_is_not_blamed_on_another_process_alone():
+    address = f"{HOST}:{free_ports(1, HOST)[0]}"
+    with pytest.raises(ConfigError, match="this or another process listens there"):
+        RpcServer(address, probe_listen=address).start()
+
+
 def test_a_failed_start_closes_the_port_for_probes():
     before = set(threading.enumerate())
     with RpcServer("127.0.0.1:0") as other, pytest.raises(ConfigError):
