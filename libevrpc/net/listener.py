@@ -236,7 +236,10 @@ def listen_error(endpoint: Endpoint, exc: OSError) -> ConfigError:
     if exc.errno == errno.EADDRINUSE:
         hint = "; this or another process listens there: choose another port, or 0 for a free one"
         if endpoint.path:
-            hint = "; another process or file is there: choose another path"
+            hint = (
+                "; another process or file is there, or a socket of this process:"
+                " choose another path"
+            )
     elif exc.errno == errno.EADDRNOTAVAIL:
         hint = "; no interface of this machine has that address"
     elif exc.errno == errno.EACCES:
