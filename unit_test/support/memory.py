@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import tracemalloc
+import tracemalloc  # noqa: TID251 - other tests use the fixture below
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
@@ -33,8 +33,8 @@ def _measured() -> Iterator[MemoryUse]:
 def memory_used() -> Callable[[], AbstractContextManager[MemoryUse]]:
     """Return a context manager that measures its block.
 
-    `speed.py` runs a test with this fixture without coverage. Coverage allocates while the code
-    runs, and how much depends on the earlier tests: its set of a file's arcs grows by 128 KiB
-    at the 1,229th arc.
+    `speed.py` turns coverage off for tests that use this fixture. Coverage allocates while the
+    code runs, and how much depends on the earlier tests: its set of a file's arcs allocates
+    128 KiB at the 1,229th arc.
     """
     return _measured

@@ -90,6 +90,7 @@ def packed(body: Body, place: int, value: object) -> bytes:
         (packed(BODIES[10], 7, [["a", float("nan")]]), "Expected `float`"),
         (packed(BODIES[10], 7, [["a", -1]]), "Expected `float`"),
         (packed(BODIES[10], 7, [["a", "b"]]), "Expected `float`"),
+        pytest.param(packed(BODIES[10], 7, [[[]] * 4000] * 4), "too many lists", id="lists"),
         (bytes(MESSAGE_BYTES_MAX + 1), "limit"),
     ],
 )

@@ -48,6 +48,13 @@ def test_plain_reply_says_success_by_an_empty_response() -> None:
     assert encode_reply(7, b"hi") == b"PRPC" + bytes.fromhex("00000006 00000004 1200 2007 6869")
 
 
+def test_each_request_has_its_own_timeout_when_there_are_too_many_to_cache():
+    encoder = PrpcEncoder("a.B", "C")
+    for timeout_ms in [*range(1, 200)] * 2:
+        [(_, *fields)] = decode("server", encoder.encode(1, b"", timeout_ms, None, None))
+        assert dict(fields)["timeout_ms"] == timeout_ms
+
+
 def test_memory_of_timeouts_is_bounded(memory_used):
     encoder = PrpcEncoder("a.B", "C")
     with memory_used() as memory:
