@@ -425,9 +425,10 @@ def test_calls_leak_nothing(serve, inline):
             echo(request("a"), metadata={"tenant": "blue"})
             echo(request("a"))
             client.call("Foo.add", 1, controller=ClientController())
-        futures = [echo.future(request("a" * size)) for size in [1, 9000] * 50]
-        for each in futures + [client.future("Foo.add", "no number") for _ in range(60)]:
-            each.exception()
+        for _ in range(6):
+            futures = [echo.future(request("a" * size)) for size in [1, 9000] * 50]
+            for each in futures + [client.future("Foo.add", "no number") for _ in range(50)]:
+                each.exception()
         futures.clear()
         serving.handler.calls.clear()
         gc.collect()
@@ -435,8 +436,9 @@ def test_calls_leak_nothing(serve, inline):
 
     with mock.patch("libevrpc.server.calls.call.log.disabled", True):
         rounds = [counts() for _ in range(6)]
+    # A round has 300 calls of each kind, so a leak in any kind is twice the limit.
     for series in zip(*rounds, strict=True):  # a reference too few is a fault as well
-        assert min(abs(after - before) for before, after in itertools.pairwise(series)) < 50
+        assert min(abs(after - before) for before, after in itertools.pairwise(series)) < 150
 
 
 SHORT_OF_MEMORY = """
