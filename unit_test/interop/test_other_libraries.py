@@ -15,9 +15,7 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 def python(*words, cwd=None):
     command = [sys.executable, *map(str, words)]
-    return subprocess.run(
-        command, cwd=cwd, capture_output=True, text=True, timeout=200, check=False
-    )
+    return subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
 
 
 USES = """
@@ -60,7 +58,7 @@ async def awaiting(client: aio.RpcClient, due: datetime) -> None:
 """
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)  # mypy needs 9 s alone, but can need over 200 s beside whole clusters
 @pytest.mark.parametrize("checker", ["mypy", "pyright"])
 def test_strict_checkers_accept_the_sample_and_find_mistakes(checker, tmp_path):
     for each in (ROOT / "samples/shop").glob("*.py"):

@@ -10,6 +10,8 @@ from xml.etree import ElementTree
 
 import pytest
 
+from unit_test.support.parallel import PATIENT_S
+
 TOOLS = Path(__file__).resolve().parent.parent.parent / "tools"
 PEERS = ["C epoll echo", "libevrpc inline", "libevrpc workers", "libevrpc, its own client"]
 
@@ -20,7 +22,7 @@ def test_peers_are_measured_and_drawn(tmp_path) -> None:
     command = [sys.executable, str(TOOLS / "bench" / "frameworks.py"), "--json", "--rounds", "1"]
     command += ["--cells", "b", "--seconds", "0.2", "--peers", "C epoll,libevrpc"]
     command += ["--plot", str(tmp_path / "calls.svg")]
-    run = subprocess.run(command, capture_output=True, check=True, timeout=50)
+    run = subprocess.run(command, capture_output=True, check=True, timeout=PATIENT_S)
     results = json.loads(run.stdout)
     assert [result["peer"] for result in results] == PEERS
     for result in results:
@@ -37,7 +39,9 @@ def test_peers_are_measured_and_drawn(tmp_path) -> None:
 def test_the_ladder_compares_rungs_with_grpcio() -> None:
     command = [sys.executable, str(TOOLS / "bench" / "ladder.py"), "--rounds", "1", "--bytes", "99"]
     chosen = ["production-one", "grpc-out-aio-500"]
-    run = subprocess.run([*command, "--rungs", ",".join(chosen)], capture_output=True, timeout=55)
+    run = subprocess.run(
+        [*command, "--rungs", ",".join(chosen)], capture_output=True, timeout=PATIENT_S
+    )
     assert run.returncode == 0, run.stderr
     rungs = json.loads(run.stdout.splitlines()[-1])["rungs"]
     assert set(rungs) == {*chosen, "bare", "grpcio", "grpcio-production", "grpcio-aio-500"}
