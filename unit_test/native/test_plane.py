@@ -421,7 +421,7 @@ def test_calls_leak_nothing(serve, inline):
     echo = client.stub(ECHO).Echo
 
     def counts():
-        for _ in range(300):
+        for _ in range(900):
             echo(request("a"), metadata={"tenant": "blue"})
             echo(request("a"))
             client.call("Foo.add", 1, controller=ClientController())
@@ -436,7 +436,7 @@ def test_calls_leak_nothing(serve, inline):
 
     with mock.patch("libevrpc.server.calls.call.log.disabled", True):
         rounds = [counts() for _ in range(6)]
-    # A round has 300 calls of each kind, so a leak in any kind is twice the limit.
+    # A round has at least 300 calls of each kind, so a leak in any kind is far above the limit.
     for series in zip(*rounds, strict=True):  # a reference too few is a fault as well
         assert min(abs(after - before) for before, after in itertools.pairwise(series)) < 150
 

@@ -346,13 +346,16 @@ def test_several_addresses_lead_to_one_server(tmp_path: Path) -> None:
     assert not path.exists()
 
 
+PATH_IN_USE = "another process or file is there, or a socket of this process"
+
+
 @pytest.mark.live
 def test_stale_socket_file_is_replaced_and_a_live_one_is_not(tmp_path: Path) -> None:
     path = tmp_path / "s.sock"
     with socket.socket(socket.AF_UNIX) as stale:
         stale.bind(str(path))
     server = RpcServer(f"unix://{path}")
-    with server, pytest.raises(ConfigError, match="file is there, or a socket of this process"):
+    with server, pytest.raises(ConfigError, match=PATH_IN_USE):
         RpcServer(f"unix://{path}").start()
     path.write_text("a file")
     with pytest.raises(ConfigError, match="choose another path"):
@@ -370,7 +373,7 @@ def test_server_too_busy_to_accept_is_a_live_one(tmp_path: Path) -> None:
             waiting.setblocking(False)
             if waiting.connect_ex(str(path)):
                 break
-        with pytest.raises(ConfigError, match="file is there, or a socket of this process"):
+        with pytest.raises(ConfigError, match=PATH_IN_USE):
             RpcServer(f"unix://{path}").start()
     assert path.exists()
 
