@@ -7,6 +7,7 @@ item follows as an array of one element.
 
 from __future__ import annotations
 
+import copy
 import inspect
 import logging
 import re
@@ -38,7 +39,7 @@ from libevrpc.encoding.typed.builder import check_hint, check_parameter
 from libevrpc.encoding.typed.codec import MSGPACK, Codec
 from libevrpc.encoding.typed.definitions import own_doc, shown_default
 from libevrpc.encoding.typed.other_types import open_variables
-from libevrpc.encoding.typed.parts import IMPORT_IT, hints_in
+from libevrpc.encoding.typed.places import IMPORT_IT, hints_in
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.protocols.events import Streams
 
@@ -123,6 +124,16 @@ class MethodContract:
         options: dict[str, Any] = {"kw_only": True, "forbid_unknown_fields": True}
         self.arguments = Codec(msgspec.defstruct(f"{service}.{name}", fields, **options))
         self._has_optional = not self.required.issuperset(self.hints)
+        self._elements = _ELEMENTS
+        self._keywords = _KEYWORDS
+
+    def limited(self, decoded_bytes_max: int) -> MethodContract:
+        """Return the method for a server or a client with this setting."""
+        method = copy.copy(self)
+        for name, each in vars(self).items():
+            if isinstance(each, Codec):
+                setattr(method, name, each.limited(decoded_bytes_max))
+        return method
 
     def _add_parameter(self, parameter: inspect.Parameter) -> None:
         name = parameter.name
@@ -254,10 +265,10 @@ class MethodContract:
 
     def _by_name(self, payload: bytes, content_type: int) -> bytes:
         """Return a request with positional arguments as a map, without decoding their values."""
-        elements = _ELEMENTS.decode(payload, content_type)
+        elements = self._elements.decode(payload, content_type)
         named = {}
         try:
-            last = _KEYWORDS.decode(bytes(elements[-1]) if elements else b"", content_type)
+            last = self._keywords.decode(bytes(elements[-1]) if elements else b"", content_type)
         except RpcError:
             last = {}
         if last.keys() == {KEYWORDS_KEY}:

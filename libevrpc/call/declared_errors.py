@@ -24,7 +24,7 @@ from libevrpc.call.exceptions.wording import Wording, names_in
 from libevrpc.encoding.hints import UnreadableHintError, annotations_of, hint_of
 from libevrpc.encoding.typed.builder import check_hint
 from libevrpc.encoding.typed.codec import JSON, Codec
-from libevrpc.encoding.typed.parts import IMPORT_IT
+from libevrpc.encoding.typed.places import IMPORT_IT
 from libevrpc.errors import (
     Errno,
     EvrpcError,

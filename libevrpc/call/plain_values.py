@@ -7,10 +7,12 @@ from libevrpc import compat
 from libevrpc.encoding.conversion import converter
 
 
-def plain_converter(hint: Any, *, lenient: bool = False) -> Callable[[Any], Any]:
+def plain_converter(
+    hint: Any, *, lenient: bool = False, from_json: bool = False
+) -> Callable[[Any], Any]:
     """Return a `converter`. For programs of 0.1.0, it makes a missing required field zero."""
     if not compat.like_0_1():
-        return converter(hint, lenient=lenient)
+        return converter(hint, lenient=lenient, from_json=from_json)
     from libevrpc.protocols.tinyrpc.bodies import converter_with_zeros  # loads that protocol
 
-    return converter_with_zeros(hint, lenient)
+    return converter_with_zeros(hint, lenient, from_json)

@@ -258,7 +258,8 @@ class ClientBase:
         key = name, content_type, (method, borrows)
         spec = self._object_specs.get(key)
         if spec is None:
-            spec = typed_method(self.client_protocol, name, method, content_type, borrows)
+            limited = method.limited(self.settings.decoded_bytes_max)
+            spec = typed_method(self.client_protocol, name, limited, content_type, borrows)
             self._keep_spec(key, spec)
         return spec
 

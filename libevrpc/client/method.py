@@ -191,16 +191,18 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
     def parse(body: bytes) -> Any:
         return decode_value(body, content_type)
 
-    typed = parse if result is None else _typed(parse, label, result)
+    typed = parse if result is None else _typed(parse, label, result, content_type)
     encoder = PrpcEncoder(service, method, content_type)
     return MethodSpec(service, method, label, service, encode, typed, encoder)
 
 
-def _typed(parse: Callable[[bytes], Any], label: str, hint: Any) -> Callable[[bytes], Any]:
+def _typed(
+    parse: Callable[[bytes], Any], label: str, hint: Any, content_type: int
+) -> Callable[[bytes], Any]:
     """Return a function that decodes a result and converts it to the type of a type hint."""
     from libevrpc.call.plain_values import plain_converter
 
-    convert = plain_converter(hint)
+    convert = plain_converter(hint, from_json=content_type == ContentType.JSON)
 
     def parse_typed(body: bytes) -> Any:
         try:
@@ -470,8 +472,8 @@ def _with_written_models(argument: Any) -> Any:
     if "pydantic" not in sys.modules:
         return argument
     from libevrpc.encoding.objects import decode_arguments, encode_arguments
+    from libevrpc.encoding.typed.contents import holds
     from libevrpc.encoding.typed.other_types import is_model
-    from libevrpc.encoding.typed.records import holds
 
     if not holds(argument, lambda each: is_model(type(each))):
         return argument

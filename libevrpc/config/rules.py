@@ -86,6 +86,12 @@ def security(about: str) -> Any:
     return setting("loopback", about, choices=("loopback", "none"))
 
 
+def decoded_bytes() -> Any:
+    """Declare the setting `decoded_bytes_max` of servers and clients."""
+    about = "maximum memory that the values of one received message of a typed service may take"
+    return setting(400 * MIB, about, MIB)
+
+
 def stream_buffer() -> Any:
     """Declare the setting `stream_buffer_bytes_max` of servers and clients."""
     return size(

@@ -288,6 +288,7 @@ class ServerSettings(Settings):
         "fail readiness probes until each registry has confirmed the server's first registration."
         " Later outages of a registry do not affect the probes",
     )
+    decoded_bytes_max: int = rules.decoded_bytes()
 
     def check_together(self) -> None:
         """See `Settings.check_together`. Not for users."""
@@ -475,6 +476,7 @@ class ClientSettings(Settings):
         "ask each listed server for its processes, and spread the calls over their own ports"
         " (PRPC only). Otherwise, the shared port of a server leads to one process",
     )
+    decoded_bytes_max: int = rules.decoded_bytes()
 
     def check_together(self) -> None:
         """See `Settings.check_together`. Not for users."""

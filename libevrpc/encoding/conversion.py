@@ -10,6 +10,7 @@ their type includes None.
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections import abc
 from collections.abc import Callable
 from functools import lru_cache, partial
@@ -52,7 +53,7 @@ _Convert = Callable[[Any, _Room], Any]
 
 
 def converter(
-    hint: Any, *, lenient: bool = False, zero: Zero | None = None
+    hint: Any, *, lenient: bool = False, zero: Zero | None = None, from_json: bool = False
 ) -> Callable[[Any], Any]:
     """Return a function that converts a value of JSON or msgpack to a hint's type.
 
@@ -63,12 +64,13 @@ def converter(
     Args:
         lenient: a value stays as it came if its type cannot be converted, or if msgspec refuses it.
         zero: fills in the required fields that were not sent, as TinyRPC's Go peers expect.
+        from_json: the values come from JSON. In a union, a text may then be the base64 of bytes.
 
     Raises:
         UsageError: the hint has a type that cannot be converted, and `lenient` is not set.
     """
     hint = _hint_for(hint) if isinstance(hint, Schema) else hint
-    convert = _Builder(lenient, zero).build(hint)
+    convert = _Builder(lenient, zero, from_json).build(hint)
 
     def convert_message(value: Any) -> Any:
         try:
@@ -86,8 +88,9 @@ class _Builder:
         uses_msgspec: the hint has a type that JSON and msgpack lack, beside dataclasses.
     """
 
-    def __init__(self, lenient: bool, zero: Zero | None) -> None:
+    def __init__(self, lenient: bool, zero: Zero | None, from_json: bool = False) -> None:
         self._lenient, self._zero = lenient, zero
+        self._from_json = from_json
         self._built: dict[tuple[int, str], _Convert] = {}
         self.uses_msgspec = False
 
@@ -96,6 +99,8 @@ class _Builder:
         if hint == Uint:
             return _unsigned
         if get_origin(hint) is Annotated:
+            if not self._lenient and _is_marked_choice(hint):
+                return self._by_msgspec(hint)
             return self.build(get_args(hint)[0])
         if (kind := bare(hint)) is not hint:  # an alias may contain itself
             return self._once(hint, lambda: self.build(kind))
@@ -165,7 +170,7 @@ class _Builder:
         def convert(value: Any, room: _Room) -> Any:
             room.take(codec.count(value))
             try:
-                found = codec.convert(value)
+                found = codec.convert(value, self._from_json)
                 return value | found if keeps_undeclared_keys and type(found) is dict else found
             except RpcError as error:
                 if lenient:  # the program may have a form of its own, such as seconds for a date
@@ -173,6 +178,15 @@ class _Builder:
                 raise ProtocolError(error.text) from None
 
         return convert
+
+
+def _is_marked_choice(hint: Any) -> bool:
+    """Return True for an annotated union whose bytes a typed service may have sent as text."""
+    if get_origin(bare(hint)) not in UNIONS or "pydantic" not in sys.modules:
+        return False
+    from libevrpc.encoding.typed.builder import is_choice
+
+    return is_choice(hint)
 
 
 def _hint_for(schema: Schema) -> Any:

@@ -8,10 +8,22 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import FunctionType, NoneType, SimpleNamespace, UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Literal,
+    TypeAlias,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 from libevrpc.errors import UsageError
 
+Hint: TypeAlias = Any
+"""An annotation as a running program has it: a class, `list[int]`, `int | None` and so on."""
 UNIONS = (Union, UnionType)
 BATCHED_MARK = "__evrpc_batched__"
 """The attribute of a method that is written for lists and called for one item."""
@@ -99,7 +111,7 @@ def _item_of(hint: Any, method: Any) -> Any:
     ]
     if not kept or len(kept) == len(members):
         return item
-    return Union[tuple(kept)]  # noqa: UP007 - the members are only known now
+    return union_of(kept)
 
 
 def hint_or(owner: Any, name: str, otherwise: Any) -> Any:
@@ -131,6 +143,24 @@ def types_for(kind: type, owner: type) -> dict[Any, Any]:
         given = [substituted(each, types) for each in get_args(base)] or variables
         types = dict(zip(variables, given, strict=False))
     return types
+
+
+def origin_of(hint: Hint) -> Hint:
+    """Return a hint without its type arguments: `list` for `list[int]`, and `int` for `int`."""
+    origin: object = get_origin(hint)
+    return origin or hint
+
+
+def marks_of(hint: Hint) -> tuple[Any, ...]:
+    """Return the further arguments of an `Annotated`; nothing for any other hint."""
+    if origin_of(hint) is Annotated:
+        return get_args(hint)[1:]
+    return ()
+
+
+def union_of(members: Iterable[Hint]) -> Hint:
+    """Return the union of hints that are known only at run time."""
+    return Union[tuple(members)]  # noqa: UP007 - not all hints have the operator
 
 
 def is_alias(hint: Any) -> bool:

@@ -32,6 +32,10 @@ class BoundError(ValueError):
     """A message exceeds a limit; it may be well-formed."""
 
 
+class TooManyError(BoundError):
+    """A message has too many values."""
+
+
 def load_json(data: bytes) -> Any:
     """Read a value of JSON.
 
@@ -63,30 +67,31 @@ def load_msgpack(data: bytes) -> Any:
         raise _too_deep() from None
 
 
-def check_json(data: bytes) -> None:
+def check_json(data: bytes, values_max: int | None = None) -> None:
     """Count the values of JSON without decoding it. Text that is no JSON may pass.
 
     Raises:
-        BoundError: it has too many.
+        TooManyError: it has more than `values_max`, which is `VALUES_MAX` by default.
     """
-    if len(data) > 2 * VALUES_MAX:  # each value takes a byte, and a comma or a bracket
-        count_json(data)
+    values_max = values_max or VALUES_MAX
+    if len(data) > 2 * values_max:  # each value takes a byte, and a comma or a bracket
+        count_json(data, values_max)
 
 
-def count_json(data: bytes) -> int:
+def count_json(data: bytes, values_max: int) -> int:
     """Return the most values that a text of JSON can have. Raises as `check_json`."""
     count = 1 + _marks(data)
-    if count > VALUES_MAX:
+    if count > values_max:
         count -= _hollow(data)
-    if count > VALUES_MAX and json.detect_encoding(data).startswith("utf-8"):
+    if count > values_max and json.detect_encoding(data).startswith("utf-8"):
         count = 1
         for piece in _outside_strings(data):
             bare = piece.translate(None, _BLANKS)
             count += _marks(bare) - _hollow(bare)
-            if count > VALUES_MAX:
+            if count > values_max:
                 break
-    if count > VALUES_MAX:
-        raise too_many()
+    if count > values_max:
+        raise too_many(values_max)
     return count
 
 
@@ -96,9 +101,9 @@ def unsupported(content_type: int, errno: int) -> RpcError:
     return RpcError.from_errno(errno, text)
 
 
-def too_many() -> BoundError:
-    """Return the error of a message with more than `VALUES_MAX` values."""
-    return BoundError(f"more than {VALUES_MAX} values in one message")
+def too_many(values_max: int) -> TooManyError:
+    """Return the error of a message with more than so many values."""
+    return TooManyError(f"more than {values_max} values in one message")
 
 
 def _too_deep() -> BoundError:
@@ -176,17 +181,18 @@ def _group() -> re.Pattern[bytes]:
     return re.compile(b"(?:%b){%d}" % (b"|".join(parts), _GROUP_VALUES), re.DOTALL)
 
 
-def check_msgpack(data: bytes) -> None:
+def check_msgpack(data: bytes, values_max: int | None = None) -> None:
     """Count values by stepping from one to the next; the decoder finds what is wrong with them.
 
     Raises:
-        BoundError: there are too many.
+        TooManyError: as `check_json`.
     """
-    if len(data) > VALUES_MAX:  # each value takes a byte or more
-        count_msgpack(data)
+    values_max = values_max or VALUES_MAX
+    if len(data) > values_max:  # each value takes a byte or more
+        count_msgpack(data, values_max)
 
 
-def count_msgpack(data: bytes) -> int:
+def count_msgpack(data: bytes, values_max: int) -> int:
     """Return how many values a message of msgpack has. Raises as `check_msgpack`."""
     match = _group().match
     pos = count = 0
@@ -198,8 +204,8 @@ def count_msgpack(data: bytes) -> int:
         else:
             pos, counted = _step(data, pos)
             count += counted
-        if count > VALUES_MAX:
-            raise too_many()
+        if count > values_max:
+            raise too_many(values_max)
     return count
 
 

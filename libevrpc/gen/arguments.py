@@ -114,6 +114,8 @@ class ServerArguments(TypedDict, total=False):
     """Let the asyncio loop of async handlers read the connections while it is busy with calls, which saves CPU time. A blocked asyncio loop then delays other calls by up to 20 ms."""
     ready_needs_registry: bool | None
     """Fail readiness probes until each registry has confirmed the server's first registration. Later outages of a registry do not affect the probes."""
+    decoded_bytes_max: int | None
+    """Maximum memory that the values of one received message of a typed service may take."""
 
 
 class ClientArguments(TypedDict, total=False):
@@ -197,3 +199,5 @@ class ClientArguments(TypedDict, total=False):
     """Send requests over PRPC as early as gRPC does. Later calls then pass the long request of a future or an awaited call, and a stream takes messages before the server has accepted it."""
     spread_processes: bool | None
     """Ask each listed server for its processes, and spread the calls over their own ports (PRPC only). Otherwise, the shared port of a server leads to one process."""
+    decoded_bytes_max: int | None
+    """Maximum memory that the values of one received message of a typed service may take."""

@@ -224,7 +224,7 @@ class ObjectShape:
         argument, result: the type hints of that value and of what it returns; None: it has none.
         byte_arguments: where its parameters have bytes; None for a dataclass in `argument`.
         checked: of a typed service, whose arguments must all pass `Callee.decode`: returns a
-            validated result, as objects if asked and else as plain values; or raises RpcError.
+            validated result for the protocol's own encoder; see `Codec.checked`.
     """
 
     names: tuple[str, ...]
@@ -232,7 +232,7 @@ class ObjectShape:
     argument: Any = None
     result: Any = None
     byte_arguments: ByteArguments | None = None
-    checked: Callable[[Any, bool], Any] | None = None
+    checked: Callable[[Any, bool, bool], Any] | None = None
 
     @property
     def takes_nothing(self) -> bool:

@@ -60,6 +60,7 @@ class ServiceTable:
         membership: Membership,
     ) -> None:
         self._forks = settings.processes > 1
+        self._decoded_bytes_max = settings.decoded_bytes_max
         self._state = state
         self._policy = policy
         self._hooks = hooks
@@ -110,7 +111,9 @@ class ServiceTable:
         methods: Iterable[str] | None,
     ) -> None:
         """Serve a typed service or a plain object; see `RpcServer.add_object`."""
-        found = object_services(target, name, inline=inline, methods=methods)
+        found = object_services(
+            target, name, inline=inline, methods=methods, decoded_bytes_max=self._decoded_bytes_max
+        )
         services = [_Service(offer.name, offer, entries) for offer, entries in found]
         self._add_with_hooks(target, services)
 

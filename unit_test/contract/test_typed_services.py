@@ -17,7 +17,7 @@ from libevrpc import RpcError, StatusCode
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
 from unit_test.support.models import Cents, state_of
 from unit_test.support.rpc import wait_until
-from unit_test.support.typed import TYPES, Line, echo_service, exactly
+from unit_test.support.typed import TYPES, Line, Link, Upload, echo_service, exactly
 
 pytestmark = pytest.mark.live
 DUE = datetime.fromisoformat("2030-01-31T12:00:00-09:30")
@@ -200,6 +200,15 @@ def test_tinyrpc_applies_serializers_and_post_init_once(site, codec):
             visit = Visit(Login(password="one", fee=1999))
             assert client.call("Accounts.visit", visit)["login"]["fee"] == 19.99
             assert vars(seen.pop().login) == vars(visit.login)
+
+
+@pytest.mark.parametrize("codec", ["json", "msgpack"])
+def test_tinyrpc_carries_the_bytes_in_a_union(site, codec):
+    settings = site._settings | {"wire": "tinyrpc", "codec": codec}  # noqa: SLF001
+    uploads = [Upload(b"abcd"), Upload(b"\xff")]
+    with libevrpc.RpcClient(site.server.address, **settings) as client:
+        assert client.call("Echoes.source", uploads, result=list[Upload | Link]) == uploads
+    assert seen == [uploads]
 
 
 @pytest.mark.parametrize("protocol", ["http", "http2"])

@@ -3,7 +3,6 @@
 import collections
 import dataclasses
 import email.message
-import json
 import math
 import re
 import subprocess
@@ -18,7 +17,6 @@ from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, Se
 from uuid import UUID, uuid4
 
 import attrs
-import msgpack
 import msgspec
 import numpy as np
 import pydantic
@@ -32,44 +30,15 @@ from libevrpc import RpcError, UsageError
 from libevrpc.client.method import object_method
 from libevrpc.encoding import objects
 from libevrpc.encoding.conversion import converter
-from libevrpc.encoding.protobufs import JSON_FOR_HTTP
 from libevrpc.encoding.typed.builder import check_hint
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
 from libevrpc.encoding.typed.models.schemas import RELEASE
 from libevrpc.encoding.typed.writing import Purpose
+from unit_test.support.codecs import BOTH, failing, one, passed, returned, shown
 from unit_test.support.models import Cents, state_of
 from unit_test.support.typed import Card, Cash, Colour, File, Folder, Line, Money, Part
 
-BOTH = pytest.mark.parametrize("kind", [MSGPACK, JSON])
 Item = TypeVar("Item")
-
-
-def passed(hint, value, kind=MSGPACK):
-    """Return what a handler gets."""
-    check_hint(hint)
-    codec = Codec(hint, "it")
-    return codec.decode(codec.encode(value, kind), kind)
-
-
-def returned(hint, value, kind=MSGPACK):
-    """Return what a proxy gets."""
-    codec = Codec(hint, "it", 2002)
-    return codec.decode(codec.encode_checked(value, kind), kind)
-
-
-def shown(hint, value, kind=JSON_FOR_HTTP):
-    """Return the result that a caller without the classes gets."""
-    data = Codec(hint, "it", 2002).encode_checked(value, kind)
-    return (msgpack.unpackb if kind == MSGPACK else json.loads)(data)
-
-
-def failing(text):
-    return pytest.raises(RpcError, match=rf"\d\): {re.escape(text)}")
-
-
-def one(hint, default=..., **config):
-    """Return a model with the field `x`."""
-    return create_model("One", x=(hint, default), __config__=config)
 
 
 Alike = create_model("Alike", weight=(int, ...))
@@ -271,7 +240,7 @@ def test_a_registered_class_is_sent_as_its_other_type():
     with failing("it[0]: value cannot be sent: ZeroDivisionError"):
         shown(list[Pair], [Pair(0)])
     with pytest.raises(UsageError, match="ignores the registration of Pair"):
-        check_hint(Pair | Part)
+        check_hint(collections.deque[Pair])
     libevrpc.register_type(Pair, sent_as=list[Pair], encode=list, decode=list)
     with pytest.raises(UsageError, match="contains itself"):
         check_hint(Pair)
@@ -359,7 +328,50 @@ def test_an_argument_that_validation_would_change_is_refused():
     with failing("it.x: a date would arrive as a str"):
         passed(model := one(str | date), model(x=date.min))
     with failing("it.x: value cannot be sent"):
-        passed(model := one(Callable, Field(len, exclude=True)), model(x=abs))
+        passed(model := one(Any, Field(exclude=True)), model(x=abs))
+
+
+class Node(BaseModel, arbitrary_types_allowed=True):
+    name: str = ""
+    children: list["Node"] = []
+    parent: "Node | None" = Field(None, exclude=True, repr=False)
+    near: list["Node"] = Field([], exclude=True, repr=False)
+    local: Any = Field(None, exclude=True)
+    icon: bytes = Field(b"", exclude=True)
+    pixels: np.ndarray | None = Field(None, exclude=True)
+    check: Callable = Field(len, exclude=True)
+    key: SecretStr | None = Field(None, exclude=True)
+
+
+@BOTH
+@pytest.mark.parametrize(
+    "local",
+    [{"local": [threading.Lock()]}, {"icon": b"\xff"}, {"pixels": np.ones(2)}, {"check": abs}],
+)
+def test_an_excluded_field_that_cannot_be_sent_is_left_out(local, kind):
+    sent = Node(children=[Node(name="a", key="k", **local)])
+    expected = Node(children=[Node(name="a", key="k")])
+    assert state_of(passed(Node, sent, kind)) == state_of(expected)
+    assert Codec(Node).decode(encode(sent, kind, Purpose.BY_NAME), kind) == expected
+
+
+def test_an_excluded_link_is_left_out_if_it_closes_a_circle():
+    root = Node(name="root")
+    root.children = [Node(parent=root, icon=b"a") for _ in range(40)]
+    for each in root.children:
+        each.near = root.children  # these have more paths than can be walked
+    assert passed(Node, root) == Node(name="root", children=[Node(icon=b"a")] * 40)
+    assert passed(Node, root.children[0]) == Node(icon=b"a")
+    assert passed(Node, Node(parent=Node(name="a", icon=b"\xff"))).parent == Node(name="a")
+    root.children.append(root)
+    with pytest.raises(RpcError, match="nested too deeply"):
+        passed(Node, root)
+
+
+def test_an_excluded_field_that_would_change_is_not_left_out():
+    hashed = one(Annotated[str, AfterValidator(lambda text: f"#{text}")], Field("", exclude=True))
+    with failing("it.x: the value would arrive changed"):
+        passed(hashed, hashed(x="a"))
 
 
 def test_the_usual_clean_ups_are_no_change():

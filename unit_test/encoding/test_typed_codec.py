@@ -26,14 +26,16 @@ from libevrpc.encoding import values
 from libevrpc.encoding.conversion import converter
 from libevrpc.encoding.typed.builder import check_hint
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
+from libevrpc.encoding.typed.memory import BYTES_MAX
 from unit_test.support.typed import TYPES, Address, Cat, Dog, Line, Model, Tree
 
 BOTH = pytest.mark.parametrize("kind", [MSGPACK, JSON])
 
 
-def refusal(hint, value, kind=MSGPACK):
+def refusal(hint, value, kind=MSGPACK, bytes_max=BYTES_MAX):
+    codec = Codec(hint, "it").limited(bytes_max)
     with pytest.raises(RpcError) as caught:
-        Codec(hint, "it").decode(value if type(value) is bytes else encode(value, kind), kind)
+        codec.decode(value if type(value) is bytes else encode(value, kind), kind)
     assert caught.value.errno == 1003
     return caught.value.text
 
@@ -61,7 +63,7 @@ def model(field, hint=str, **config):
         (Callable[[], int], "a class or a function has no form"),
         (type[int], "a class or a function has no form"),
         (len, "it is a function"),
-        (Line | Tree, "ignores msgspec.Meta"),
+        (collections.deque[Line], "ignores msgspec.Meta"),
         (dict[tuple[int, int], int], "keys of a dict"),
         (set[Tree], "no hash"),
         (set[list[int]], "no hash"),
@@ -183,10 +185,9 @@ def test_deep_nesting_is_refused(hint):
 
 
 @BOTH
-def test_too_many_values_are_refused(kind, monkeypatch):
-    monkeypatch.setattr(values, "VALUES_MAX", 200)
-    assert len(Codec(list[Any]).decode(encode([[]] * 150, kind), kind)) == 150
-    assert "more than 200 values" in refusal(list[Any], [[]] * 300, kind)
+def test_too_many_values_are_refused(kind):
+    assert len(Codec(list[Any]).limited(20_000).decode(encode([[]] * 150, kind), kind)) == 150
+    assert "more than 200 values" in refusal(list[Any], [[]] * 300, kind, 20_000)
 
 
 Wide = dataclasses.make_dataclass("Wide", [(f"f{n}", int, 0) for n in range(50)])
@@ -221,10 +222,9 @@ class Made:
         (Outer | None, lambda count: {"inner": [{}] * count}),
     ],
 )
-def test_fields_that_are_not_sent_count_as_values(hint, make, kind, monkeypatch):
-    monkeypatch.setattr(values, "VALUES_MAX", 2000)
-    assert Codec(hint).decode(encode(make(30), kind), kind)
-    assert "more than 2000 values" in refusal(hint, make(50), kind)
+def test_fields_that_are_not_sent_count_as_values(hint, make, kind):
+    assert Codec(hint).limited(200_000).decode(encode(make(30), kind), kind)
+    assert "more than 2000 values" in refusal(hint, make(50), kind, 200_000)
 
 
 @BOTH

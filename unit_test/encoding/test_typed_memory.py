@@ -3,24 +3,25 @@
 import json
 import subprocess
 import sys
-from typing import Literal
+from typing import ClassVar, Literal
 
 import pydantic
 import pytest
 
 from libevrpc import RpcError
-from libevrpc.encoding import values
+from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
+from libevrpc.encoding.typed.memory import BYTES_MAX
+from unit_test.support.codecs import BOTH
 
 pytestmark = pytest.mark.live
 PROGRAM = """
 import collections, contextlib, dataclasses, decimal, json, os, pathlib, resource
 import msgspec, psutil, pydantic
 from libevrpc import RpcError
-from libevrpc.encoding import values
 from libevrpc.encoding.typed.codec import Codec
 
-values.VALUES_MAX = 400_000
+LIMIT = 40_000_000
 def model(count, field=(int, ...), prefix="f", **config):
     fields = {f"{prefix}{n}": field for n in range(count)}
     return pydantic.create_model("Model", **fields, __config__=config)
@@ -66,10 +67,10 @@ def decoded_in_a_child(codec, payload):
 
 shares = {}
 for name, (hint, item) in ITEMS.items():
-    codec = Codec(list[hint])
-    most = values.VALUES_MAX * 100 // codec.count([item] * 100)
+    codec = Codec(list[hint]).limited(LIMIT)
+    most = LIMIT * 100 // codec._memory.estimate([item] * 100).total
     shares[name] = [
-        decoded_in_a_child(codec, msgspec.msgpack.encode([item] * count)) / values.VALUES_MAX / 100
+        decoded_in_a_child(codec, msgspec.msgpack.encode([item] * count)) / LIMIT
         for count in (most * 98 // 100, most * 2)
     ]
 print(json.dumps(shares))
@@ -115,15 +116,64 @@ def sums(depth, last):
     ],
     ids=["nested unions", "long path", "JSON in a text", "constraints", "model or dict"],
 )
-def test_only_the_message_that_takes_the_memory_is_refused(hint, valid, costly, kind, monkeypatch):
-    monkeypatch.setattr(values, "VALUES_MAX", 100_000)
-    assert Codec(hint).decode(encode(valid, kind), kind) is not None
+def test_only_the_message_that_takes_the_memory_is_refused(hint, valid, costly, kind):
+    for errno in 1003, 2002:
+        codec = Codec(hint, "it", errno).limited(10_000_000)
+        assert codec.decode(encode(valid, kind), kind) is not None
+        with pytest.raises(RpcError, match=r"count by the memory.*decoded_bytes_max is 10000000"):
+            codec.decode(encode(costly, kind), kind)
+
+
+class Stripped(pydantic.create_model("Texts", **{f"f{n}": (str, ...) for n in range(10)})):
+    runs: ClassVar[list[str]] = []
+
+    @pydantic.field_validator("*")
+    @classmethod
+    def strip(cls, text):
+        cls.runs.append(text)
+        assert text.strip()
+        return text.strip()
+
+
+def texts(count, text="a"):
+    return [dict.fromkeys(Stripped.model_fields, text)] * count
+
+
+@BOTH
+def test_a_reply_is_not_charged_for_what_validators_might_refuse(kind):
+    Stripped.runs.clear()
+    codec = Codec(list[Stripped], "it", 2002).limited(4_000_000)
+    assert len(codec.decode(encode(texts(1000), kind), kind)) == 1000
+    assert len(Stripped.runs) == 10_000  # none ran on trial
     with pytest.raises(RpcError, match="count by the memory"):
-        Codec(hint).decode(encode(costly, kind), kind)
+        codec.decode(encode(texts(2000), kind), kind)
 
 
-def test_a_repeated_key_or_a_missing_end_hides_nothing(monkeypatch):
-    monkeypatch.setattr(values, "VALUES_MAX", 1000)
+@BOTH
+def test_a_request_is_charged_only_for_what_validators_do_refuse(kind):
+    codec = Codec(dict[str, list[Stripped]]).limited(4_000_000)
+    assert len(codec.decode(encode({"rows": texts(1000)}, kind), kind)["rows"]) == 1000
+    with pytest.raises(RpcError, match=r"rows\[999\]\.f0: Assertion failed"):
+        codec.decode(encode({"rows": texts(999) + texts(1, " ")}, kind), kind)
+    with pytest.raises(RpcError, match="count by the memory"):
+        codec.decode(encode({"rows": texts(1000, " ")}, kind), kind)
+
+
+def test_the_rows_of_a_call_by_name_are_not_charged_for_errors():
+    assert Codec(Stripped).count(texts(1)[0]) == Codec(Stripped.__base__).count(texts(1)[0])
+
+
+@BOTH
+def test_a_higher_limit_admits_more_values_than_plain_objects_may_have(kind):
+    message = encode([0] * (BYTES_MAX // 100 + 1), kind)
+    assert Codec(list[int]).limited(2 * BYTES_MAX).decode(message, kind)
+    with pytest.raises(RpcError, match=f"decoded_bytes_max is {BYTES_MAX}"):
+        Codec(list[int]).decode(message, kind)
+    assert ServerSettings().decoded_bytes_max == ClientSettings().decoded_bytes_max == BYTES_MAX
+
+
+def test_a_repeated_key_or_a_missing_end_hides_nothing():
+    codec = Codec(dict[str, list[set[int]]]).limited(100_000)
     for end, words in (b'[]],"a":[]}', "same key twice"), (b"", "not JSON: Expecting value"):
         with pytest.raises(RpcError, match=words):
-            Codec(dict[str, list[set[int]]]).decode(b'{"a":[' + b"[]," * 900 + end, JSON)
+            codec.decode(b'{"a":[' + b"[]," * 900 + end, JSON)

@@ -14,8 +14,8 @@ from openapi_spec_validator import validate
 
 import libevrpc
 from libevrpc import StatusCode, testing
+from libevrpc.encoding.typed.client_generators import schemas_within
 from libevrpc.encoding.typed.codec import JSON, Codec, encode
-from libevrpc.encoding.typed.generators import schemas_within
 from unit_test.support.pages import get
 from unit_test.support.typed import TYPES, Line, Part, echo_service
 

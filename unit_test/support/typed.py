@@ -91,6 +91,17 @@ class File:
     kind: Literal["file", "link"] = "file"
 
 
+@dataclass
+class Upload:
+    data: bytes
+    kept_for: timedelta = timedelta(0)
+
+
+@dataclass
+class Link:
+    url: str
+
+
 @dataclass(frozen=True)
 class Money:
     cents: int
@@ -166,6 +177,11 @@ def file(rng):
     return File(Path(text(rng)), number(rng), rng.choice(["file", "link"]))
 
 
+def uploads(rng):
+    """Return binary data, text that looks like base64, and no data."""
+    return [Upload(b"\xff" + rng.randbytes(3), timedelta(400)), Upload(b"abcd"), Upload(b"")]
+
+
 def array(rng, dtypes="? u1 >i2 i8 f2 f4 >f8 c16 M8[ms] m8[s] S3 U2"):
     shape = [rng.randrange(4) for _ in range(rng.randrange(4))]
     made = np.array([rng.randrange(99) for _ in range(int(np.prod(shape)))], "i8")
@@ -221,6 +237,7 @@ TYPES = {
         lambda rng: rng.choice([Card, Cash])(),
     ),
     "either": (Part | str | list[Cash], lambda rng: rng.choice([Part(weight=1), "a", [Cash()]])),
+    "source": (list[Upload | Link | Part], lambda rng: [*uploads(rng), Link("a"), Part(weight=1)]),
     "host": (Host, lambda rng: Host(address=IPv4Address(f"127.0.0.{rng.randrange(256)}"))),
     "constrained": (Annotated[int, pydantic.Field(gt=0)], lambda rng: rng.randrange(1, 9)),
     "array": (np.ndarray, array),

@@ -5,16 +5,19 @@ from __future__ import annotations
 import math
 import re
 from itertools import chain
-from typing import Any, get_args, get_origin
+from typing import Any, TypeAlias, get_args, get_origin
 
 import numpy
 from msgpack import ExtType
 
 from libevrpc.encoding.byte_places import from_base64
-from libevrpc.encoding.hints import UNIONS, bare
-from libevrpc.encoding.typed.other_types import ARRAY_DATA
+from libevrpc.encoding.hints import UNIONS, Hint, bare, origin_of
+from libevrpc.encoding.typed.other_types import ARRAY_DATA, Plain
 from libevrpc.encoding.values import VALUES_MAX
 from libevrpc.errors import ProtocolError
+
+Array: TypeAlias = "numpy.ndarray[Any, Any]"
+Dtype: TypeAlias = "numpy.dtype[Any]"
 
 _TIMES = r"[mM]8(\[([1-9][0-9]{0,3})?[a-zA-Z]{1,2}\])?"
 _DTYPE = rf"[<>|](b1|[iu][1248]|f[248]|c(8|16)|{_TIMES}|[SU][1-9][0-9]{{0,7}})"
@@ -37,20 +40,22 @@ SCHEMA = {
 }
 
 
-def write(array: Any) -> dict[str, Any]:
+def write(array: Array) -> dict[str, Plain]:
     """Return the map of an array. It refers to the memory of one that is contiguous.
 
     Raises:
         TypeError: the bytes of the array are not its whole value.
     """
-    if not re.fullmatch(_DTYPE, array.dtype.str) or hasattr(array, "mask"):
-        kind = "a masked array" if hasattr(array, "mask") else f"an array of {array.dtype}"
-        raise TypeError(f"{kind}; arrays carry numbers, times, and texts of a fixed length")
+    remedy = "arrays carry numbers, times, and texts of a fixed length"
+    if hasattr(array, "mask"):
+        raise TypeError(f"a masked array; {remedy}")
+    if not re.fullmatch(_DTYPE, array.dtype.str):
+        raise TypeError(f"an array of {array.dtype}; {remedy}")
     data = numpy.ascontiguousarray(array).reshape(-1).view(numpy.uint8).data
     return {"dtype": array.dtype.str, "shape": array.shape, "data": data}
 
 
-def read(hint: Any, value: Any) -> Any:
+def read(hint: Hint, value: Plain) -> Array:
     """Return the array of a map or of nested lists, if it has the items and dimensions of `hint`.
 
     Raises:
@@ -62,7 +67,7 @@ def read(hint: Any, value: Any) -> Any:
             "shape": [*shape],
             "data": str() | bytes() | bytearray() | memoryview() as data,
         }:
-            pass
+            return _of_data(hint, name, shape, data)
         case {"data": ExtType(code=code, data=data)} if code == ARRAY_DATA:  # in a call by name
             return read(hint, value | {"data": data})
         case list():
@@ -70,6 +75,10 @@ def read(hint: Any, value: Any) -> Any:
         case _:
             forms = "nested lists, or an object of dtype, shape and data in base64"
             raise ValueError(f"Expected an array of numpy: {forms}")
+
+
+def _of_data(hint: Hint, name: str, shape: list[Plain], data: Plain) -> Array:
+    """Return the array of a map's entries. They come from the peer, so each is checked first."""
     if not re.fullmatch(_DTYPE, name):
         raise ValueError(f"Expected a dtype of numbers, times or texts, got {name[:40]!r}")
     if len(shape) > _DIMENSIONS_MAX or not all(type(each) is int and each >= 0 for each in shape):
@@ -78,7 +87,8 @@ def read(hint: Any, value: Any) -> Any:
         data = from_base64(data)
     except ProtocolError as exc:
         raise ValueError(f"data: {exc}") from None
-    dtype, size = numpy.dtype(name), len(memoryview(data))
+    dtype = numpy.dtype(name)
+    size = len(memoryview(data))
     # An empty array needs no bytes, however many empty rows it claims to have.
     rows = math.prod(min(each, 1 << 64) or 1 for each in shape)
     if rows > max(size, VALUES_MAX) or math.prod(shape) * dtype.itemsize != size:
@@ -87,11 +97,12 @@ def read(hint: Any, value: Any) -> Any:
     array = numpy.frombuffer(data, dtype)
     if dtype.kind == "U" and array.view(f"{name[0]}u4").max(initial=0) > _CODE_POINT_MAX:
         raise ValueError("The data is no Unicode text")
-    is_usable = array.flags.writeable and array.flags.aligned
-    return (array if is_usable else array.copy()).reshape(shape)
+    if not (array.flags.writeable and array.flags.aligned):
+        array = array.copy()
+    return array.reshape(shape)
 
 
-def _of_lists(hint: Any, lists: list[Any]) -> Any:
+def _of_lists(hint: Hint, lists: list[Plain]) -> Array:
     """Return the array of nested lists of numbers, with the first item type of `hint` that fits."""
     shape: list[int] = []
     items = [lists]
@@ -102,12 +113,7 @@ def _of_lists(hint: Any, lists: list[Any]) -> Any:
         items = list(chain.from_iterable(items))
     if not (kinds <= {int, float} or kinds == {bool}):
         raise ValueError("Expected nested lists of one depth, with only numbers or only booleans")
-    # These are the kinds of dtype that hold the items, the best first (numpy.dtype.kind).
-    wanted = "b" if bool in kinds else "fc" if float in kinds else "iufc" if kinds else "fiubc"
-    usual = [numpy.dtype(_USUAL_ITEMS[each]) for each in wanted]
-    allowed = [dtype for each in _item_types(hint) for dtype in _dtypes_of(each, usual)]
-    fitting = [dtype for kind in wanted for dtype in allowed if dtype.kind == kind]
-    dtype = (fitting or usual)[0]
+    dtype = _dtype_for(hint, kinds)
     _check_hint(hint, dtype, len(shape))
     try:
         with numpy.errstate(over="raise"):
@@ -120,33 +126,51 @@ def _of_lists(hint: Any, lists: list[Any]) -> Any:
         raise ValueError(f"Expected numbers in the range of {dtype}") from None
 
 
-def _dtypes_of(item_type: type, usual: list[Any]) -> list[Any]:
-    """Return the dtype of an item type, or the usual ones of an abstract type like `floating`."""
-    if item_type in numpy.sctypeDict.values():
-        return [numpy.dtype(item_type)]
-    return [each for each in usual if numpy.issubdtype(each, item_type)]
+def _dtype_for(hint: Hint, item_classes: set[type]) -> Dtype:
+    """Return the dtype of a hint that best holds items of these classes, or else the usual one."""
+    # These are the kinds of dtype that hold the items, the best first (numpy.dtype.kind).
+    if bool in item_classes:
+        kinds = "b"
+    elif float in item_classes:
+        kinds = "fc"
+    elif int in item_classes:
+        kinds = "iufc"
+    else:
+        kinds = "fiubc"
+    for kind in kinds:
+        usual = numpy.dtype(_USUAL_ITEMS[kind])
+        for item_type in _item_types(hint):
+            if item_type in numpy.sctypeDict.values():
+                if numpy.dtype(item_type).kind == kind:
+                    return numpy.dtype(item_type)
+            elif numpy.issubdtype(usual, item_type):  # it is abstract, as `floating` is
+                return usual
+    return numpy.dtype(_USUAL_ITEMS[kinds[0]])
 
 
-def _item_types(hint: Any) -> list[type]:
+def _item_types(hint: Hint) -> list[type]:
     """Return the item types that a hint allows; none if it allows all."""
-    item = bare((get_args(hint) or [Any])[-1])
-    item = next(iter(get_args(item)), item) if get_origin(item) is numpy.dtype else item
-    items = [get_origin(each) or each for each in map(bare, _members(bare(item)))]
-    are_known = all(isinstance(each, type) and issubclass(each, numpy.generic) for each in items)
-    return items if are_known else []
+    if not get_args(hint):
+        return []
+    item = bare(get_args(hint)[-1])
+    if get_origin(item) is numpy.dtype and get_args(item):
+        item = bare(get_args(item)[0])
+    members = get_args(item) if get_origin(item) in UNIONS else (item,)
+    items = [origin_of(bare(each)) for each in members]
+    if all(isinstance(each, type) and issubclass(each, numpy.generic) for each in items):
+        return items
+    return []
 
 
-def _check_hint(hint: Any, dtype: Any, dimensions: int) -> None:
+def _check_hint(hint: Hint, dtype: Dtype, dimensions: int) -> None:
     """Compare an array with `ndarray[shape, dtype[item]]`, or with its alias `NDArray[item]`."""
-    *shape, _ = map(bare, get_args(hint) or [Any])
     items = _item_types(hint)
     if items and not any(numpy.issubdtype(dtype, each) for each in items):
         names = " or ".join(each.__name__ for each in items)
         raise ValueError(f"Expected an array of {names}, got one of {dtype}")
-    lengths = get_args(shape[0]) if shape and get_origin(shape[0]) is tuple else ()
+    if len(get_args(hint)) < 2:
+        return
+    shape = bare(get_args(hint)[0])
+    lengths = get_args(shape) if get_origin(shape) is tuple else ()
     if lengths and ... not in lengths and len(lengths) != dimensions:
         raise ValueError(f"Expected an array of {len(lengths)} dimensions, got {dimensions}")
-
-
-def _members(hint: Any) -> tuple[Any, ...]:
-    return get_args(hint) if get_origin(hint) in UNIONS else (hint,)

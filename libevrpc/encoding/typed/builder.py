@@ -2,6 +2,12 @@
 
 Whatever msgspec can read stays with msgspec, and so has the same form with and without Pydantic.
 Pydantic gets its own classes with the lists and dicts around them, and what msgspec cannot read.
+
+A union gets the first of three forms that can carry it:
+
+- `UnionForm`, if its members differ in their JSON type or in a tag, which msgspec needs.
+- `PydanticForm`, if Pydantic sends every member as that member is sent alone.
+- `ChoiceForm`, which lets each member keep its form.
 """
 
 from __future__ import annotations
@@ -11,12 +17,24 @@ import dataclasses
 import enum
 import inspect
 from collections import abc
+from datetime import timedelta
+from itertools import chain
 from types import GenericAlias, NoneType
-from typing import Annotated, Any, ForwardRef, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, ForwardRef, Literal, TypeVar, get_args, get_origin
 
 import msgspec
 
-from libevrpc.encoding.hints import UNIONS, is_alias, one_layer_less, shown
+from libevrpc.encoding.hints import (
+    UNIONS,
+    Hint,
+    is_alias,
+    marks_of,
+    one_layer_less,
+    origin_of,
+    shown,
+    union_of,
+)
+from libevrpc.encoding.typed.choices import ChoiceForm
 from libevrpc.encoding.typed.forms import (
     AnyForm,
     ArrayForm,
@@ -30,19 +48,28 @@ from libevrpc.encoding.typed.forms import (
     forms_in,
 )
 from libevrpc.encoding.typed.other_types import (
+    BYTES,
     SCALARS,
+    Plain,
     has_pydantic,
     is_array,
     is_field_info,
     is_model,
 )
 from libevrpc.encoding.typed.own_types import REGISTERED, Conversion, conversion_of
-from libevrpc.encoding.typed.parts import IMPORT_IT, hints_in, literals_of, place_of, records_in
-from libevrpc.encoding.typed.record_form import RecordForm
+from libevrpc.encoding.typed.places import (
+    IMPORT_IT,
+    hints_in,
+    literals_of,
+    place_of,
+    places_in,
+    records_in,
+)
+from libevrpc.encoding.typed.record_form import RecordForm, Tag
 from libevrpc.encoding.typed.records import Record, record_of
 from libevrpc.errors import UsageError
 
-_ARRAYS: dict[Any, type] = {
+_ARRAYS: dict[Hint, type] = {
     **dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
     **dict.fromkeys((set, abc.Set, abc.MutableSet), set),
     frozenset: frozenset,
@@ -51,11 +78,15 @@ _ARRAYS: dict[Any, type] = {
 """The class as which each kind of collection arrives."""
 _MAPS = (dict, abc.Mapping, abc.MutableMapping)
 _CONSTRAINTS = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
+_LENGTH_RULES = ("MinLen", "MaxLen", "Len")
+"""Classes of the package annotated_types, whose attributes have the names of `msgspec.Meta`."""
+_OTHERWISE_IN_PYDANTIC = (*BYTES, timedelta, Any, object)
+"""Pydantic writes bytes as UTF-8 text, also under `Any`, and a duration with years."""
 _HINT_ERRORS = (TypeError, ValueError, AttributeError, SyntaxError, NotImplementedError)
 """What msgspec raises for an annotation."""
 
 
-def check_hint(hint: Any) -> None:
+def check_hint(hint: Hint) -> None:
     """Refuse a hint that a typed service cannot have.
 
     Raises:
@@ -67,14 +98,14 @@ def check_hint(hint: Any) -> None:
             "msgspec's Raw and Ext cannot be carried, since they differ in JSON and msgpack"
         )
     try:
-        msgspec.json.Decoder(WireTypes(lambda form: Any).of(form))
+        msgspec.json.Decoder(WireTypes().of(form))
     except NameError as exc:
         raise UsageError(f"{exc}; {IMPORT_IT}") from None
     except _HINT_ERRORS as exc:
         raise UsageError(f"{shown(hint)} cannot be carried: {exc}") from None
 
 
-def check_parameter(hint: Any, default: Any) -> None:
+def check_parameter(hint: Hint, default: object) -> None:
     """Refuse what Pydantic's `Field(...)` cannot say about a parameter, as `check_hint` does."""
     if is_field_info(default) or _describes_field(hint):
         raise UsageError(
@@ -83,7 +114,7 @@ def check_parameter(hint: Any, default: Any) -> None:
         )
 
 
-def is_basic(hint: Any) -> bool:
+def is_basic(hint: Hint) -> bool:
     """Return True if a hint has only msgspec's own types, models and arrays of numpy."""
     builder = _Builder(False)
     try:
@@ -95,7 +126,15 @@ def is_basic(hint: Any) -> bool:
     return builder.is_basic
 
 
-def form_of(hint: Any, *, for_results: bool = False) -> Form:
+def is_choice(hint: Hint) -> bool:
+    """Return True if a hint is a union that travels as a `ChoiceForm`."""
+    try:
+        return isinstance(form_of(hint), ChoiceForm)
+    except UsageError:
+        return False
+
+
+def form_of(hint: Hint, *, for_results: bool = False) -> Form:
     """Return the form of a hint. Raises as `check_hint`.
 
     Args:
@@ -107,26 +146,29 @@ def form_of(hint: Any, *, for_results: bool = False) -> Form:
     for each in forms:
         if isinstance(each, PydanticForm) and (problem := _problem_for_pydantic(each)):
             raise UsageError(f"{each.label}{shown(each.hint)} cannot be carried: {problem}")
-    for each in forms:
-        if for_results and isinstance(each, RecordForm) and each.unfit_defaults:
-            each.is_native = False
-    _spread_conversions(forms)
+    if for_results:
+        for each in forms:
+            if isinstance(each, RecordForm) and each.unfit_defaults:
+                each.is_native = False
+        _spread_conversions(forms)
     return root
 
 
 def _spread_conversions(forms: list[Form]) -> None:
     """Let no form be native that contains one that is not. Classes may contain each other."""
-    while outer := [
-        each for each in forms if each.is_native and not all(p.is_native for p in each.parts)
-    ]:
-        for each in outer:
-            each.is_native = False
+    has_changed = True
+    while has_changed:
+        has_changed = False
+        for form in forms:
+            if form.is_native and not all(part.is_native for part in form.parts):
+                form.is_native = False
+                has_changed = True
 
 
 def _problem_for_pydantic(form: PydanticForm) -> str:
     """Return why Pydantic cannot read a hint, or would ignore a part of it; empty: it can."""
     for each in hints_in(form.hint, in_models=False):
-        if any(map(_is_constraint, _marks_of(each))):
+        if any(map(_is_constraint, marks_of(each))):
             return "only Pydantic can read it, which ignores msgspec.Meta; use Pydantic's Field"
         if isinstance(each, type) and each in REGISTERED:
             return f"only Pydantic can read it, which ignores the registration of {each.__name__}"
@@ -142,16 +184,18 @@ class _Builder:
 
     def __init__(self, for_results: bool) -> None:
         self._for_results = for_results
-        self._records: dict[tuple[Record, Any], RecordForm] = {}
+        # A class has one form for each of its tags, so that one that contains itself ends.
+        self._records: dict[tuple[Record, Tag | None], RecordForm] = {}
         self._converting: list[type] = []
-        self._label = ""
+        self._label = ""  # the field that is being built, for the texts of errors
         self.is_basic = True
 
-    def form(self, hint: Any) -> Form:
+    def form(self, hint: Hint) -> Form:
         """Return the form of a hint, in which one adapter reads a whole list or dict of models."""
         return self._joined(self._single(hint))
 
     def _joined(self, form: Form) -> Form:
+        """Pass a list or a dict of Pydantic's parts to Pydantic, whose loop is far quicker."""
         if form.constraints or not form.parts or not isinstance(form.parts[-1], PydanticForm):
             return form
         if isinstance(form, ArrayForm) and form.make is list:
@@ -160,15 +204,18 @@ class _Builder:
             return PydanticForm(GenericAlias(dict, (str, form.parts[1].hint)), self._label)
         return form
 
-    def _single(self, hint: Any) -> Form:
-        hint = NoneType if hint is None else hint
+    def _single(self, hint: Hint) -> Form:
+        """Return the form of a hint by its outermost type."""
+        if hint is None:
+            hint = NoneType
         if one_layer_less(hint) is not hint:
             return self._wrapped(hint)
         if isinstance(hint, TypeVar):
             return self._single(hint.__bound__ or Any)
         if isinstance(hint, str | ForwardRef):
             raise self._refusal(f"the annotation {hint!r} cannot be read; {IMPORT_IT}")
-        kind, arguments = get_origin(hint) or hint, get_args(hint)
+        kind = origin_of(hint)
+        arguments = get_args(hint)
         if kind in (Any, object):
             return AnyForm(hint)
         if kind in UNIONS:
@@ -178,76 +225,108 @@ class _Builder:
         if kind is Literal and any(isinstance(each, enum.Enum) for each in arguments):
             return self._converted(hint, _conversion_of_members(hint))
         if is_model(kind):
-            self.is_basic &= all(each.reads_its_keys for each in records_in(hint))
+            if not all(each.reads_its_keys for each in records_in(hint)):
+                self.is_basic = False
             return PydanticForm(hint, self._label)
         if record := record_of(hint):
-            return self._by_pydantic(hint) if _needs_pydantic(record) else self._record(record)
+            if _needs_pydantic(record):
+                return self._by_pydantic(hint)
+            return self._record(record)
         if kind in _MAPS:
             return self._map(hint, *(arguments or (Any, Any)))
         if kind is tuple and ... not in arguments and hasattr(hint, "__args__"):
             return TupleForm(hint, tuple, list(map(self.form, arguments)))
         if isinstance(kind, type) and kind in _ARRAYS:
-            return self._array(hint, kind, arguments[0] if arguments else Any)
+            return self._array(hint, kind, next(iter(arguments), Any))
         return self._scalar(hint, kind)
 
-    def _scalar(self, hint: Any, kind: Any) -> Form:
+    def _scalar(self, hint: Hint, kind: Hint) -> Form:
         if kind in (msgspec.Raw, msgspec.msgpack.Ext):  # see `check_hint`
             return Form(hint)
         if kind is Literal or isinstance(kind, enum.EnumType):
-            problem = _problem_with(hint)
-            return self._by_pydantic(hint, problem) if problem else Form(hint)
+            if problem := _problem_with(hint):  # such as an enum of floats
+                return self._by_pydantic(hint, problem)
+            return Form(hint)
         if inspect.isroutine(kind):  # Pydantic would call it with what it receives
             raise self._refusal(f"{shown(hint)} cannot be carried: it is a function")
-        is_known = isinstance(kind, type) and (kind in SCALARS or is_array(kind))
-        return Form(hint) if is_known else self._by_pydantic(hint)
+        if isinstance(kind, type) and (kind in SCALARS or is_array(kind)):
+            return Form(hint)
+        return self._by_pydantic(hint)
 
-    def _wrapped(self, hint: Any) -> Form:
+    def _wrapped(self, hint: Hint) -> Form:
         """Return the form of an `Annotated`, a `NewType` or an alias."""
-        marks = _marks_of(hint)
-        if one_layer_less(hint) is bytes and (limits := _length_limits(marks)) is not None:
-            # Pydantic would send the bytes as UTF-8 text.
-            form = self._wrapped(Annotated[bytes, msgspec.Meta(**limits)])
-            form.is_native = self.is_basic = False
-            return form
+        marks = marks_of(hint)
         if any(map(_is_for_pydantic, marks)):
-            return self._by_pydantic(hint)
+            return self._marked_for_pydantic(hint)
         if is_alias(hint) and _may_be_recursive(hint):
             return self._by_pydantic(hint, "only a class may contain itself")
         inner = self._single(one_layer_less(hint))
         constraints = tuple(each for each in marks if isinstance(each, msgspec.Meta))
         if isinstance(inner, PydanticForm):  # another mark may give it a schema
             is_marked = any(hasattr(each, "__get_pydantic_core_schema__") for each in marks)
-            is_whole = is_marked or any(map(_is_constraint, constraints))
-            return PydanticForm(hint, self._label) if is_whole else inner
+            if is_marked or any(map(_is_constraint, constraints)):
+                return PydanticForm(hint, self._label)
+            return inner
         form = copy.copy(inner)  # it shares `parts`, which a recursive class has yet to fill
         form.hint = hint
         form.constraints += constraints
         # msgspec knows no alias of typing_extensions.
-        if is_alias(hint) and type(get_origin(hint) or hint).__module__ != "typing":
-            form.is_native = self.is_basic = False
+        if is_alias(hint) and type(origin_of(hint)).__module__ != "typing":
+            self._make_converted(form)
         return form
 
-    def _converted(self, hint: Any, conversion: Conversion) -> Form:
+    def _marked_for_pydantic(self, hint: Hint) -> Form:
+        """Return the form of an `Annotated` with Pydantic's marks, which it usually reads whole.
+
+        The exceptions are marks that only describe a value, limit the length of bytes or name the
+        tag of a union. They must not turn bytes into UTF-8 text.
+        """
+        inner = one_layer_less(hint)
+        limits = _length_limits(marks_of(hint))
+        if limits is None:
+            return self._by_pydantic(hint)
+        limited_bytes = Annotated[bytes, msgspec.Meta(**limits)]
+        if inner is bytes:
+            return self._make_converted(self._wrapped(limited_bytes))
+        place = place_of(inner)
+        if place.classes == {bytes, NoneType} and not place.marks:
+            return self._choice(
+                self._by_pydantic(hint), [self._single(limited_bytes), self._single(None)]
+            )
+        while is_alias(inner):
+            inner = one_layer_less(inner)
+        is_union = get_origin(inner) in UNIONS and place.has_alternatives
+        if is_union and not limits and _differs_in_pydantic(inner):
+            return self._choice(self._by_pydantic(hint), _flattened(self._members(inner)))
+        return self._by_pydantic(hint)
+
+    def _make_converted(self, form: Form) -> Form:
+        """Let msgspec read a form by its wire type, since it would misread the hint itself."""
+        form.is_native = False
+        self.is_basic = False
+        return form
+
+    def _converted(self, hint: Hint, conversion: Conversion) -> Form:
         if hint in self._converting:
             raise self._refusal(f"{shown(hint)} cannot be sent as a type that contains itself")
         self.is_basic = False
         self._converting.append(hint)
         sent_as = self._single(conversion.sent_as)
         self._converting.pop()
-        if isinstance(sent_as, PydanticForm):
+        if isinstance(sent_as, PydanticForm | ChoiceForm):
             raise self._refusal(f"{shown(hint)} cannot be sent as a type that needs Pydantic")
         return ConvertedForm(hint, conversion, sent_as)
 
-    def _array(self, hint: Any, kind: type, item: Any) -> Form:
+    def _array(self, hint: Hint, kind: type, item: Hint) -> Form:
         form = ArrayForm(hint, _ARRAYS[kind], [self.form(item)])
         if kind is abc.Iterable:  # msgspec does not know it
-            form.is_native = self.is_basic = False
+            self._make_converted(form)
         hashes = [each.__hash__ for each in form.parts[0].classes]
         if form.make in (set, frozenset) and not any(hashes):
             raise self._refusal("the items of a set cannot be carried, since they have no hash")
         return form
 
-    def _map(self, hint: Any, key: Any, value: Any) -> Form:
+    def _map(self, hint: Hint, key: Hint, value: Hint) -> Form:
         form = MapForm(hint, [self.form(key), self.form(value)])
         sent = form.parts[0]
         while isinstance(sent, ConvertedForm):
@@ -259,7 +338,7 @@ class _Builder:
             return self._by_pydantic(hint, problem)
         return form
 
-    def _record(self, record: Record, tag: tuple[str, Any] | None = None) -> RecordForm:
+    def _record(self, record: Record, tag: Tag | None = None) -> RecordForm:
         if record.unreadable:
             raise self._refusal(f"{record.unreadable}; {IMPORT_IT}")
         if (record, tag) in self._records:
@@ -268,9 +347,10 @@ class _Builder:
         # msgspec 0.23 does not find a field whose name is not ASCII in any class but a Struct,
         # unless the process has encoded that name before (its pull request 1126).
         misses_names = not record.is_struct and not all(map(str.isascii, record.fields))
-        self.is_basic &= not record.has_newer_hints
-        if misses_names or record.has_newer_hints or (self._for_results and record.has_post_init):
+        if misses_names or (self._for_results and record.has_post_init):
             form.is_native = False
+        if record.has_newer_hints:
+            self._make_converted(form)
         label = self._label
         for field in form.fields:
             self._label = f"{shown(record.hint)}.{field.name}: "
@@ -280,42 +360,61 @@ class _Builder:
         self._label = label
         return form
 
-    def _union(self, hint: Any) -> Form:
-        members: list[Form] = []
-        for each in get_args(hint):
-            if each is not msgspec.UnsetType:
-                member = self._single(each)
-                members += member.parts if isinstance(member, UnionForm) else [member]
+    def _union(self, hint: Hint) -> Form:
+        written = self._members(hint)
+        members = _flattened(written)
         if any(isinstance(each, AnyForm) and object not in each.classes for each in members):
             return AnyForm(Any)
         others = [each for each in members if each.hint is not NoneType]
         if len(others) == 1 and isinstance(only := self._joined(others[0]), PydanticForm):
-            is_optional = len(members) > 1
-            return PydanticForm(Union[only.hint, None], self._label) if is_optional else only  # noqa: UP007
-        if any(isinstance(each, PydanticForm) for each in members):
-            return self._by_pydantic(hint)
-        form = UnionForm(hint, self._tagged(members))
-        if problem := _ambiguity_of(form):
-            return self._by_pydantic(hint, problem)
-        return form
+            if len(members) == 1:
+                return only
+            return PydanticForm(union_of([only.hint, None]), self._label)
+        problem = ""
+        if not any(isinstance(each, PydanticForm | ChoiceForm) for each in written):
+            form = UnionForm(hint, self._tagged(members))
+            problem = _ambiguity_of(form)
+            if not problem:
+                return form
+        whole = self._by_pydantic(hint, problem)
+        if all(isinstance(self._joined(each), PydanticForm) for each in others):
+            return whole
+        if _differs_in_pydantic(hint) or _problem_for_pydantic(whole):
+            return self._choice(whole, members)
+        return whole
+
+    def _members(self, union: Hint) -> list[Form]:
+        """Return the forms of a union's members. An unset field is not sent, and so needs none."""
+        return [self._single(each) for each in get_args(union) if each is not msgspec.UnsetType]
+
+    def _choice(self, whole: PydanticForm, members: list[Form]) -> Form:
+        """Return the `ChoiceForm` that takes the place of Pydantic's form of a union."""
+        parts = list(map(self._joined, members))
+        if _problem_for_pydantic(whole):
+            return ChoiceForm(whole.hint, parts, None)
+        return ChoiceForm(whole.hint, parts, whole)
 
     def _tagged(self, members: list[Form]) -> list[Form]:
         """Give the classes in a union their tags, if a `Literal` field tells them apart."""
-        classes = [m for m in members if isinstance(m, RecordForm) and not m.record.is_array]
-        records = list(dict.fromkeys(each.record for each in classes))
+        records: list[Record] = []
+        others: list[Form] = []
+        for member in members:
+            if not isinstance(member, RecordForm) or member.record.is_array:
+                others.append(member)
+            elif member.record not in records:
+                records.append(member.record)
         if len(records) < 2 or any(each.tag for each in records):
             return members
-        for key in (each.key for each in records[0].fields.values()):
-            tags = [_tags_of(each, key) for each in records]
-            every = [tag for own in tags for tag in own]
-            if all(tags) and len(set(every)) == len(every):
-                self.is_basic = False
-                pairs = zip(records, tags, strict=True)
-                tagged = [self._record(record, (key, tag)) for record, own in pairs for tag in own]
-                return [*tagged, *(each for each in members if each not in classes)]
-        return members
+        key = _tag_key(records)
+        if key is None:
+            return members
+        self.is_basic = False
+        tagged: list[Form] = []
+        for record in records:
+            tagged += (self._record(record, (key, tag)) for tag in _tags_of(record, key))
+        return tagged + others
 
-    def _by_pydantic(self, hint: Any, problem: str = "") -> Form:
+    def _by_pydantic(self, hint: Hint, problem: str = "") -> PydanticForm:
         """Return the form of a hint that msgspec cannot read, for the reason `problem`."""
         if not has_pydantic():
             problem = problem or "see libevrpc.register_type, and docs/reference/types.md"
@@ -327,7 +426,18 @@ class _Builder:
         return UsageError(self._label + text)
 
 
-def _problem_with(hint: Any) -> str:
+def _flattened(members: list[Form]) -> list[Form]:
+    """Replace each union among the members of a union, as behind an alias, by its own members."""
+    flat: list[Form] = []
+    for member in members:
+        if isinstance(member, UnionForm):
+            flat += member.parts
+        else:
+            flat.append(member)
+    return flat
+
+
+def _problem_with(hint: Hint) -> str:
     """Return why msgspec refuses a hint; empty: it does not."""
     try:
         msgspec.json.Decoder(hint)
@@ -348,76 +458,126 @@ def _ambiguity_of(union: UnionForm) -> str:
     return problem
 
 
-def _tags_of(record: Record, key: str) -> tuple[Any, ...]:
+def _tag_key(records: list[Record]) -> str | None:
+    """Return the key of a `Literal` field that has other values in each class; None: none has."""
+    for field in records[0].fields.values():
+        tags = [_tags_of(each, field.key) for each in records]
+        every = list(chain.from_iterable(tags))
+        if all(tags) and len(set(every)) == len(every):
+            return field.key
+    return None
+
+
+def _tags_of(record: Record, key: str) -> tuple[Plain, ...]:
     """Return the values of a `Literal` field that msgspec can take for a tag; else nothing."""
-    field = next((each for each in record.fields.values() if each.key == key), None)
-    if field is None or (record.is_dict and not field.required):
-        return ()
-    tags = literals_of(field.hint)
-    return tags if {str, int}.issuperset(map(type, tags)) else ()
+    for field in record.fields.values():
+        if field.key == key and (field.required or not record.is_dict):
+            tags = literals_of(field.hint)
+            if {str, int}.issuperset(map(type, tags)):
+                return tags
+    return ()
 
 
-def _conversion_of_members(hint: Any) -> Conversion:
+def _differs_in_pydantic(union: Hint) -> bool:
+    """Return True if Pydantic would send a part of a union otherwise than its form does."""
+    for hint in hints_in(union, in_models=False):
+        kind = origin_of(hint)
+        if kind in _OTHERWISE_IN_PYDANTIC:
+            return True
+        if get_args(hint) and kind in _MAPS and get_args(hint)[0] is not str:
+            return True  # it writes each key as text, also in msgpack
+        if any(map(_holds_any, get_args(hint))):
+            return True
+        record = record_of(hint)
+        if record and not record.is_pydantic and _has_own_rules(record):
+            return True
+    return False
+
+
+def _has_own_rules(record: Record) -> bool:
+    """Return True for a class of which Pydantic would not make the object that was sent."""
+    if record.has_post_init:  # it would change a result a second time
+        return True
+    for field, place in places_in(record):
+        has_unfit_default = field.default is None and NoneType not in place.classes
+        if has_unfit_default or not field.is_in_init or _holds_any(field.hint):
+            return True
+    return False
+
+
+def _holds_any(hint: Hint) -> bool:
+    """Return True for a container without type arguments."""
+    return hint in (*_ARRAYS, *_MAPS)
+
+
+def _conversion_of_members(hint: Hint) -> Conversion:
     """Return the conversion of a `Literal` with members of enums, which msgspec does not know."""
     members = dict(zip(literals_of(hint), get_args(hint), strict=True))
     sent_as = Literal[tuple(members)]  # type: ignore[valid-type]
     return Conversion(sent_as, lambda each: getattr(each, "value", each), members.__getitem__)
 
 
-def _marks_of(hint: Any) -> tuple[Any, ...]:
-    return get_args(hint)[1:] if get_origin(hint) is Annotated else ()
-
-
-def _is_constraint(mark: Any) -> bool:
+def _is_constraint(mark: object) -> bool:
     is_meta = isinstance(mark, msgspec.Meta)
     return is_meta and any(getattr(mark, name) is not None for name in _CONSTRAINTS)
 
 
-def _is_for_pydantic(mark: Any) -> bool:
-    bases = (mark if isinstance(mark, type) else type(mark)).__mro__
-    packages = {each.__module__.partition(".")[0] for each in bases}
+def _is_for_pydantic(mark: object) -> bool:
+    kind = mark if isinstance(mark, type) else type(mark)
+    packages = {each.__module__.partition(".")[0] for each in kind.__mro__}
     return not packages.isdisjoint({"pydantic", "annotated_types"})
 
 
 def _length_limits(marks: tuple[Any, ...]) -> dict[str, Any] | None:
-    """Return the limits of a length in Pydantic's marks; None if they say anything else."""
-    rules = [rule for each in marks for rule in (each.metadata if is_field_info(each) else [each])]
-    if not marks or any(type(each).__name__ not in ("MinLen", "MaxLen", "Len") for each in rules):
-        return None
-    return {name: value for each in rules for name, value in dataclasses.asdict(each).items()}
+    """Return the limits of a length in Pydantic's marks; None if they have any other rule."""
+    rules = []
+    for mark in marks:
+        if is_field_info(mark):
+            rules += mark.metadata
+        else:
+            rules.append(mark)
+    limits: dict[str, Any] = {}
+    for rule in rules:
+        if type(rule).__name__ not in _LENGTH_RULES:
+            return None
+        limits |= dataclasses.asdict(rule)
+    return limits
 
 
-def _describes_field(hint: Any) -> bool:
+def _describes_field(hint: Hint) -> bool:
     """Return True if a `Field(...)` in a hint says what only the class around it can honour."""
-    return any(
-        each.validation_alias or each.serialization_alias or each.exclude or not each.is_required()
-        for each in filter(is_field_info, _marks_of(hint))
-    )
+    for info in filter(is_field_info, marks_of(hint)):
+        has_alias = info.validation_alias or info.serialization_alias
+        if has_alias or info.exclude or not info.is_required():
+            return True
+    return False
 
 
 def _needs_pydantic(record: Record) -> bool:
     """Return True for a class that only Pydantic reads as it is written."""
     if record.is_pydantic:
         return True
+    fields = record.fields.values()
     declared = getattr(record.kind, "__dataclass_fields__", {}).values()
     if any("InitVar" in str(each.type) for each in declared):
         raise UsageError(f"{shown(record.hint)} cannot be carried: its objects keep no InitVar")
     if getattr(record.kind, "__pydantic_config__", {}).get("arbitrary_types_allowed"):
         # Only this configuration lets Pydantic skip an unknown member, as in `str | IO[bytes]`.
-        hints = hints_in(*(each.hint for each in record.fields.values()), in_records=False)
-        unions = (place_of(each) for each in hints if get_origin(each) in UNIONS)
-        if any(_problem_with(Union[*(u.classes - set(u.records)), None]) for u in unions):
-            return True
-    fields = record.fields.values() if declared or record.is_dict else ()
+        for hint in hints_in(*(each.hint for each in fields), in_records=False):
+            if origin_of(hint) in UNIONS:
+                others = place_of(hint).classes - place_of(hint).records.keys()
+                if _problem_with(union_of([*others, None])):
+                    return True
+    if not (declared or record.is_dict):  # Pydantic reads no other class; see `_record`
+        return False
     return any(is_field_info(each.default) or _describes_field(each.hint) for each in fields)
 
 
-def _may_be_recursive(hint: Any) -> bool:
-    alias = get_origin(hint) or hint
+def _may_be_recursive(hint: Hint) -> bool:
+    """Return True if an alias names itself, or has a name in quotes that may be its own."""
+    alias = origin_of(hint)
     try:
         inner = hints_in(alias.__value__, in_records=False)
     except NameError as exc:
         raise UsageError(f"{exc}; {IMPORT_IT}") from None
-    return any(
-        (get_origin(each) or each) is alias or isinstance(each, str | ForwardRef) for each in inner
-    )
+    return any(origin_of(each) is alias or isinstance(each, str | ForwardRef) for each in inner)

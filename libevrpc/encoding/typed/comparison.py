@@ -2,23 +2,40 @@
 
 A receiver validates what it reads, and so runs a program's own code on a value that has passed
 through that code already. This comparison finds out whether that changes the value.
+
+Python's `==` cannot answer that. It names no field, a class may define it by an id alone, and it
+fails for arrays. It also reports differences that are none:
+
+- A value that lacks its annotated type may arrive as that type, and a value under `Any` as one of
+  JSON's types.
+- Floats differ by rounding (rounding.py).
+- A field that was assigned has not been validated, and may get the usual clean-ups only now.
+
+The list of those clean-ups is closed: released programs rely on it, but it is a guess.
 """
 
 from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Iterator, Mapping, Set
-from typing import Any
+from collections.abc import Container, Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, replace
+from functools import cached_property
 
-from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, TIMES, is_secret
-from libevrpc.encoding.typed.parts import ANYWHERE, Place, places_in
+from libevrpc.encoding.hints import Hint
+from libevrpc.encoding.typed import rounding
+from libevrpc.encoding.typed.contents import held
+from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, TIMES, Value, is_secret
+from libevrpc.encoding.typed.places import ANYWHERE, Place, places_in
 from libevrpc.encoding.typed.problems import UnfitError
-from libevrpc.encoding.typed.records import Record, held, record_of
+from libevrpc.encoding.typed.records import Record, record_of
 from libevrpc.errors import with_article
 
-_ARRAYS = (list, tuple, deque)
+_SEQUENCES = (list, tuple, deque)
 _ABSENT = object()
+_LETTER_CASES = (str, str.lower, str.upper, str.title, str.capitalize, str.casefold)
+_EQUALITY_ERRORS = (ValueError, TypeError, ArithmeticError, RuntimeError)
+"""What `==` raises if it has no single answer, as for a signalling NaN or a table."""
 _SENT_ALIKE = "both are sent alike; use a union of classes that each have a Literal tag"
 _CHANGED = (
     "the value would arrive changed, because it is validated again; let validators and"
@@ -26,88 +43,52 @@ _CHANGED = (
 )
 
 
+@dataclass(frozen=True, kw_only=True)
 class Comparison:
-    """Finds the first difference between two values. Immutable, any thread.
+    """Finds the first difference between two values.
 
-    A value that does not have its annotated type may arrive as that type, and a value under `Any`
-    as one of JSON's types. Neither is a difference.
-
-    Args:
+    Attributes:
         validated: the whole value has been validated. Otherwise only the fields of its objects
-            have, and the receiver's validators may change the rest.
+            have, and the receiver's validators may change the rest, but not its class in a union.
         in_models: compare the fields of Pydantic's classes too.
-        is_lenient: allow the usual clean-ups, which a field lacks if it was assigned. It is set
-            for the fields of objects unless `validated` is.
+        allows_rounding: floats may differ in their last digits.
+        allows_clean_ups: texts may be stripped or change their case, and lists lose duplicates.
+        left_out: the fields that were not sent on purpose, each as its object's id and its name.
+        dumped: the ids of the values for which `==` is known to compare all fields.
     """
 
-    def __init__(
-        self, *, validated: bool = True, in_models: bool = True, is_lenient: bool = False
-    ) -> None:
-        self._reports_changes = validated
-        self._in_models = in_models
-        self._is_lenient = is_lenient
-        self._in_objects = self if validated else Comparison(in_models=in_models, is_lenient=True)
+    validated: bool = True
+    in_models: bool = True
+    allows_rounding: bool = True
+    allows_clean_ups: bool = False
+    left_out: Container[tuple[int, str]] = ()
+    dumped: Container[int] = ()
 
-    def difference(self, sent: Any, read: Any, place: Place) -> UnfitError | None:
+    def difference(self, sent: Value, read: Value, place: Place) -> UnfitError | None:
         """Return the error that names the first difference; None if there is none."""
-        kind = type(sent)
-        if kind in SCALARS:
+        if type(sent) in SCALARS:
             return self._of_scalars(sent, read, place)
-        if (record := record_of(kind)) and not isinstance(sent, tuple):
+        if id(sent) in self.dumped and _is_true(sent, read):
+            return None
+        if record_of(type(sent)) and not isinstance(sent, tuple):
             return self._of_objects(sent, read, place)
         if is_secret(sent) and is_secret(read):
             return self.difference(sent.get_secret_value(), read.get_secret_value(), ANYWHERE)
-        if isinstance(sent, _ARRAYS) and isinstance(read, (*_ARRAYS, Iterator)):
-            return self._of_arrays(sent, list(read), place)
+        if isinstance(sent, _SEQUENCES) and isinstance(read, (*_SEQUENCES, Iterator)):
+            return self._of_sequences(sent, list(read), place)
         if isinstance(sent, Mapping) and isinstance(read, Mapping):
             return self._of_maps(sent, read, place)
         if isinstance(sent, Mapping) and (record := place.record_for(type(read))):
-            keys = {
-                path[0]
-                for each in record.fields.values()
-                for path in (each.read_path, *each.read_paths)
-            }
-            if place.keys.members and not keys >= sent.keys():  # it was meant as the union's dict
-                return _other_class(sent, read)
-            return self._of_given_fields(sent, read, record)
+            return self._of_dict_and_object(sent, read, record, place)
         if isinstance(sent, Set) and isinstance(read, Set):
-            declared = (each for each in sent if type(each) in place.items.classes)
-            comparable = {each for each in declared if _is_comparable(type(each))}
-            return None if comparable <= read else self._changed()
+            return self._of_sets(sent, read, place)
         return self._of_scalars(sent, read, place)
 
-    def _of_scalars(self, sent: Any, read: Any, place: Place) -> UnfitError | None:
-        if _are_equal(sent, read):
-            return None
-        if type(sent) is type(read):
-            if self._is_lenient and type(sent) is str and _is_cleaned(sent, read):
-                return None
-            return self._changed()
-        if place.is_open or place.classes.isdisjoint(type(sent).__mro__):
-            return None
-        is_member = read is not None and not place.classes.isdisjoint(type(read).__mro__)
-        if is_member and not isinstance(sent, type(read) | None):
-            return _other_class(sent, read)
-        if self._reports_changes and not is_member and read is not None:
-            return _other_class(sent, read, "its class does not validate it as that type")
-        return self._changed()
+    def fields(self, sent: Value, read: Value, record: Record) -> dict[str, UnfitError]:
+        """Return the difference in each field of two objects that has one, by the field's name.
 
-    def _of_objects(self, sent: Any, read: Any, place: Place) -> UnfitError | None:
-        if (declared := place.record_for(type(sent))) is None or place.is_open:
-            return None
-        if type(read) is not declared.kind:
-            if type(read) is not type(sent):
-                return _other_class(sent, read) if len(place.members) > 1 else self._changed()
-            declared = record_of(type(read)) or declared  # a validator has chosen the subclass
-        if declared.is_pydantic and not self._in_models:
-            return None
-        # The validators in the annotations of a plain dataclass run only when it is received.
-        is_validated = declared.is_pydantic or declared.has_post_init
-        comparison = self._in_objects if is_validated else self
-        return next(iter(comparison.fields(sent, read, declared).values()), None)
-
-    def fields(self, sent: Any, read: Any, record: Record) -> dict[str, UnfitError]:
-        """Return the difference in each field of two objects that has one, by the field's name."""
+        The extra fields of a model count as one, whose name is empty.
+        """
         found = {}
         for field, place in places_in(record):
             one = held(sent, field.name, _ABSENT)
@@ -116,89 +97,184 @@ class Comparison:
                 continue
             if type(one) in JSON_SCALARS and type(one) is type(other) and one == other:
                 continue
+            if (id(sent), field.name) in self.left_out:
+                continue
             if error := self.difference(one, other, place):
-                found[field.name] = error if record.is_root_model else error.within(field.name)
+                if not record.is_root_model:
+                    error.within(field.name)
+                found[field.name] = error
         if record.config.get("extra") == "allow" and getattr(sent, "model_extra", None):
             extra = {key: read.model_extra.get(key) for key in sent.model_extra}
             if error := self._of_maps(sent.model_extra, extra, ANYWHERE):
                 found[""] = error
         return found
 
-    def _of_given_fields(self, sent: Any, read: Any, record: Record) -> UnfitError | None:
-        """Compare a dict that stands for an object; it may hold objects itself."""
-        for field, place in places_in(record):
-            if (key := field.read_path[0]) in sent and len(field.read_path) == 1:  # noqa: SIM102
-                if error := self.difference(sent[key], held(read, field.name, None), place):
-                    return error.within(key)
+    def _of_scalars(self, sent: Value, read: Value, place: Place) -> UnfitError | None:
+        """Compare two values without parts, or two whose kinds differ."""
+        if self._are_equal(sent, read):
+            return None
+        if type(sent) is type(read):
+            if self.allows_clean_ups and type(sent) is str and _is_cleaned(sent, read):
+                return None
+            return self._changed()
+        if place.is_open or not place.declares(sent):  # it has only now got its annotated type
+            return None
+        if read is None:
+            return self._changed()
+        if not place.declares(read):
+            if self.validated:
+                return _other_class(sent, read, "its class does not validate it as that type")
+            return None
+        if sent is None or isinstance(sent, type(read)):
+            return self._changed()
+        return _other_class(sent, read)
+
+    def _are_equal(self, one: Value, other: Value) -> bool:
+        """Return True for equal values, and for those that cannot be compared."""
+        kind = type(one)
+        if rounding.is_array_like(one):
+            return rounding.are_arrays_equal(one, other, self.allows_rounding)
+        try:
+            if one == other or (one != one and other != other):  # NaN equals nothing
+                return True
+        except _EQUALITY_ERRORS:
+            return True
+        if kind is not type(other):
+            return False
+        if isinstance(one, float | complex):
+            return self.allows_rounding and rounding.are_numbers_close(one, other)
+        if kind in TIMES:  # in a repeated hour, a time equals none of another zone (PEP 495)
+            return bool(one.isoformat() == other.isoformat())
+        return not _is_comparable(kind)
+
+    def _of_objects(self, sent: Value, read: Value, place: Place) -> UnfitError | None:
+        record = place.record_for(type(sent))
+        if record is None or place.is_open:  # it stands for another class, or for a dict
+            return None
+        if type(read) is not record.kind:
+            if type(read) is type(sent):  # a validator has chosen the subclass
+                record = record_of(type(read)) or record
+            elif len(place.members) > 1:
+                return _other_class(sent, read)
+            else:
+                return self._changed()
+        if record.is_pydantic and not self.in_models:
+            return None
+        # The validators in the annotations of a plain dataclass run only when it is received.
+        comparison = self
+        if record.is_pydantic or record.has_post_init:
+            comparison = self._within_validated_object
+        differences = comparison.fields(sent, read, record)
+        return next(iter(differences.values()), None)
+
+    @cached_property
+    def _within_validated_object(self) -> Comparison:
+        """The comparison for the fields of an object whose constructor has validated them."""
+        if self.validated:
+            return self
+        return replace(self, validated=True, allows_clean_ups=True)
+
+    def _of_dict_and_object(
+        self, sent: Mapping[Value, Value], read: Value, record: Record, place: Place
+    ) -> UnfitError | None:
+        """Compare a dict with the object that it has become; it may hold objects itself."""
+        if place.keys.members and not sent.keys() <= record.read_keys:
+            return _other_class(sent, read)  # it was meant as the union's dict
+        for field, inner in places_in(record):
+            key, *deeper = field.read_path
+            if deeper or key not in sent:
+                continue
+            if error := self.difference(sent[key], held(read, field.name, None), inner):
+                return error.within(key)
         return None
 
-    def _of_arrays(self, sent: Any, read: list[Any], place: Place) -> UnfitError | None:
-        if self._is_lenient and _is_deduplicated(sent, read):
+    def _of_sequences(
+        self, sent: Sequence[Value], read: list[Value], place: Place
+    ) -> UnfitError | None:
+        if self.allows_clean_ups and _is_deduplicated(sent, read):
             return None
         if len(sent) != len(read):
             return self._changed()
-        if JSON_SCALARS.issuperset(map(type, sent)) and _are_equal(sent, read):
+        if JSON_SCALARS.issuperset(map(type, sent)) and _is_true(sent, read):
+            return None
+        if self.allows_rounding and rounding.are_vectors_close(sent, read):
             return None
         for index, (one, other) in enumerate(zip(sent, read, strict=True)):
-            if error := self.difference(one, other, place.at(index, False)):
+            if error := self.difference(one, other, place.item(index)):
                 return error.within(index)
         return None
 
-    def _of_maps(self, sent: Any, read: Any, place: Place) -> UnfitError | None:
+    def _of_maps(
+        self, sent: Mapping[Value, Value], read: Mapping[Value, Value], place: Place
+    ) -> UnfitError | None:
         has_fixed_keys = any(each.is_dict for each in place.records.values())
         if len(sent) != len(read) and not has_fixed_keys:
             return self._changed()
         read_keys = list(read)
+        if self.allows_rounding and not has_fixed_keys and _is_true(list(sent), read_keys):  # noqa: SIM102
+            if rounding.are_vectors_close(sent.values(), read.values()):
+                return None
         for index, (key, one) in enumerate(sent.items()):
-            inner = place.at(key, True)
+            inner = place.entry(key)
+            error = None
             if key in read:
                 error = self.difference(one, read[key], inner)
-            elif has_fixed_keys:  # a TypedDict drops the keys that it does not declare
-                error = self._changed() if inner.members else None
-            else:
-                error = self.difference(key, read_keys[index], place.keys)
-                error = error or self.difference(one, read[read_keys[index]], inner)
+            elif not has_fixed_keys:  # the key was converted, but has kept its position
+                read_key = read_keys[index]
+                error = self.difference(key, read_key, place.keys)
+                error = error or self.difference(one, read[read_key], inner)
+            elif inner.members:  # a TypedDict may drop only the keys that it does not declare
+                error = self._changed()
             if error:
                 return error.within(key)
         return None
 
+    def _of_sets(self, sent: Set[Value], read: Set[Value], place: Place) -> UnfitError | None:
+        """Look for each item that keeps its type. A set has no order by which to pair the rest."""
+        for item in sent:
+            kind = type(item)
+            if kind in place.items.classes and _is_comparable(kind) and item not in read:
+                return self._changed()
+        return None
+
     def _changed(self) -> UnfitError | None:
-        return UnfitError(_CHANGED) if self._reports_changes else None
+        """Return the error for another value, unless only the receiver validates it."""
+        if self.validated:
+            return UnfitError(_CHANGED)
+        return None
+
+
+def _is_true(one: Value, other: Value) -> bool:
+    """Return True if `==` says that two values are equal; False if it denies that or fails."""
+    try:
+        return bool(one == other)
+    except _EQUALITY_ERRORS:
+        return False
 
 
 def _is_cleaned(sent: str, read: str) -> bool:
-    cases = (str, str.lower, str.upper, str.title, str.capitalize, str.casefold)
-    return any(read in (case(sent), case(sent.strip())) for case in cases)
+    """Return True if a text has only lost surrounding spaces, or changed its letter case."""
+    return any(read in (case(sent), case(sent.strip())) for case in _LETTER_CASES)
 
 
-def _is_deduplicated(sent: Any, read: list[Any]) -> bool:
+def _is_deduplicated(sent: Sequence[Value], read: list[Value]) -> bool:
     """Return True for the outcome of `list(set(items))`, whose order may change each time."""
     try:
+        if list(set(sent)) != read:
+            return False
+        # If a set always has the same order, then `sent` is no earlier outcome, but was reordered.
         orders = {tuple(set(each)) for each in (sent, sent[::-1], read)}
-        return list(set(sent)) == read and (len(read) < len(sent) or len(orders) > 1)
     except (TypeError, ValueError):  # an item has no hash
         return False
+    return len(read) < len(sent) or len(orders) > 1
 
 
-def _other_class(sent: Any, read: Any, reason: str = _SENT_ALIKE) -> UnfitError:
-    one, other = (with_article(type(each).__name__) for each in (sent, read))
+def _other_class(sent: object, read: object, reason: str = _SENT_ALIKE) -> UnfitError:
+    one = with_article(type(sent).__name__)
+    other = with_article(type(read).__name__)
     return UnfitError(f"{one} would arrive as {other}, because {reason}")
 
 
-def _are_equal(one: Any, other: Any) -> bool:
-    """Return True for equal values, and for those that cannot be compared."""
-    kind = type(one)
-    try:
-        if one == other or (one != one and other != other):  # NaN equals nothing
-            return True
-    except (ValueError, TypeError, ArithmeticError, RuntimeError):  # such as an array of numpy
-        return True
-    if kind is not type(other):
-        return False
-    if kind in TIMES:  # in a repeated hour, a time equals none of another zone (PEP 495)
-        return bool(one.isoformat() == other.isoformat())
-    return not _is_comparable(kind)
-
-
-def _is_comparable(kind: Any) -> bool:
+def _is_comparable(kind: Hint) -> bool:
+    """Return False for a class whose `==` compares only identities, so that no copy is equal."""
     return kind.__eq__ is not object.__eq__ or issubclass(kind, enum.Enum)

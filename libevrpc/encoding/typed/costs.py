@@ -8,21 +8,22 @@ from __future__ import annotations
 
 import enum
 from collections import Counter, deque
-from collections.abc import Hashable, Set, Sized
+from collections.abc import Callable, Hashable, Set, Sized
 from decimal import Decimal
 from functools import cached_property, lru_cache
 from types import NoneType
-from typing import Any, Final, Union
+from typing import Final
 
 import msgspec
 
-from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS
+from libevrpc.encoding.hints import union_of
+from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, Plain
 from libevrpc.encoding.typed.own_types import conversion_of
-from libevrpc.encoding.typed.parts import Place, literals_of, place_of, places_in
+from libevrpc.encoding.typed.places import Place, literals_of, place_of, places_in
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 
 VALUE: Final = 100
-"""What `VALUES_MAX` allows for a value. A field that is not sent counts as one."""
+"""What a value without a type takes at most. A field that is not sent counts as one."""
 DICT: Final = 140
 DICT_ENTRY: Final = 100
 PARSED: Final = 40
@@ -31,12 +32,22 @@ ERROR: Final = 400
 ERROR_OF_VALIDATOR: Final = 750
 PATH_STEP: Final = 80
 """Pydantic collects all its errors, each with a copy of its path and of the value at its end."""
-_NUMBER, _SCALAR, _DECIMAL, _OTHER_OBJECT = 40, 60, 130, 600
-_LIST, _SET, _SET_ITEM, _DEQUE = 80, 290, 120, 900
-_SLOTTED_OBJECT, _OBJECT, _ATTRIBUTE = 80, 420, 10
-_MODEL, _MODEL_FIELD = 550, 180
+_NUMBER = 40
+_SCALAR = 60
+_DECIMAL = 130
+_OTHER_OBJECT = 600
+_LIST = 80
+_SET = 290
+_SET_ITEM = 120
+_DEQUE = 900
+_SLOTTED_OBJECT = 80
+_OBJECT = 420
+_ATTRIBUTE = 10
+_MODEL = 550
+_MODEL_FIELD = 180
 _PLAIN_PACKAGES = ("builtins", "typing", "collections", "msgspec")
 _DEFAULTS_DEPTH_MAX = 4
+"""A default may be an object with defaults of its own, and its class may contain itself."""
 
 
 class PlaceCosts:
@@ -45,37 +56,44 @@ class PlaceCosts:
     Attributes:
         place: the place, with the types as which its registered classes are sent.
         converted: what an object takes that is made of the value, such as a path.
+        scalar, array: what one takes.
         item: what each item adds to an array.
-        members, most_errors: of a union, Pydantic reports the errors of all members.
+        members: how many errors a wrong scalar has, since Pydantic reports those of all members.
+        most_errors: how many a wrong map has, which may lack every required field.
         repeats: how many members of a union validate the same part of a value.
         always_valid: the JSON types of the scalars that no validation refuses here.
     """
 
     def __init__(self, place: Place) -> None:
-        sent_as = [each.sent_as for each in filter(None, map(conversion_of, place.classes))]
-        self.place = place_of(*place.hints, *sent_as) if sent_as else place
+        self.place = _with_sent_types(place)
         classes = self.place.classes
-        self.converted = _OTHER_OBJECT if sent_as or any(map(_is_other, classes)) else 0
-        is_number = bool(classes) and classes <= {int, float, bool, NoneType}
-        plain_scalar = _DECIMAL if Decimal in classes else _NUMBER if is_number else _SCALAR
-        self.scalar = self.converted or plain_scalar
-        is_set = any(issubclass(each, Set) for each in classes)
-        self.array = self.converted + (_DEQUE if deque in classes else _SET if is_set else _LIST)
-        self.item = _SET_ITEM if is_set else 0
-        self.members = max(1, sum(each is not NoneType for each in place.members))
-        fields = [field for each in place.records.values() for field in each.fields.values()]
-        self.most_errors = self.members + sum(each.required for each in fields)
-        is_tagged = any(getattr(each, "discriminator", None) for each in place.marks)
-        uses = Counter(each.read_path for each in fields if not literals_of(each.hint))
-        self.repeats = 1 if is_tagged else max(uses.values(), default=1)
         self.takes_arrays = bool(self.place.items.members)
         self.takes_maps = bool(self.place.keys.members)
         self.is_json = place.has_mark("Json")
-        plain = JSON_SCALARS & {each for each in place.members if isinstance(each, type)}
-        plain = JSON_SCALARS if place.is_open else plain | ({int} if float in plain else set())
-        self.always_valid = frozenset() if place.marks or self.is_json else plain
 
-    def accepts(self, scalar: Any) -> bool:
+        self.converted = 0
+        if self.place is not place or any(map(_is_other, classes)):
+            self.converted = _OTHER_OBJECT
+        self.scalar = self.converted or _scalar_size(classes)
+        self.array = self.converted + _LIST
+        self.item = 0
+        if any(issubclass(each, Set) for each in classes):
+            self.array = self.converted + _SET
+            self.item = _SET_ITEM
+        if deque in classes:
+            self.array = self.converted + _DEQUE
+
+        self.members = max(1, len(place.members) - place.members.count(NoneType))
+        self.most_errors = self.members + sum(each.required for each in place.fields)
+        self.repeats = 1
+        if not any(getattr(each, "discriminator", None) for each in place.marks):
+            uses = Counter(each.read_path for each in place.fields if not literals_of(each.hint))
+            self.repeats = max(uses.values(), default=1)
+        self.always_valid: Set[type] = frozenset()
+        if not (place.marks or self.is_json):
+            self.always_valid = _unconstrained_types(place)
+
+    def accepts(self, scalar: Plain) -> bool:
         """Return True if Pydantic certainly takes a scalar here."""
         try:
             self._read(msgspec.json.encode(scalar))
@@ -84,16 +102,42 @@ class PlaceCosts:
         return True
 
     @cached_property
-    def _read(self) -> Any:
+    def _read(self) -> Callable[[bytes], object]:
         from libevrpc.encoding.typed.models.schemas import Schema
 
         try:
-            return Schema(Union[self.place.hints]).adapter.validator.validate_json  # noqa: UP007
+            return Schema(union_of(self.place.hints)).adapter.validator.validate_json
         except Exception:  # noqa: BLE001 - msgspec reads this place, and stops at its first error
             return str
 
 
 costs_at = lru_cache(maxsize=KEPT_MAX)(PlaceCosts)
+
+
+def _with_sent_types(place: Place) -> Place:
+    """Return a place that also allows the types as which its registered classes are sent."""
+    sent_as = [each.sent_as for kind in place.classes if (each := conversion_of(kind))]
+    if sent_as:
+        return place_of(*place.hints, *sent_as)
+    return place
+
+
+def _scalar_size(classes: Set[type]) -> int:
+    if Decimal in classes:
+        return _DECIMAL
+    if classes and classes <= {int, float, bool, NoneType}:
+        return _NUMBER
+    return _SCALAR
+
+
+def _unconstrained_types(place: Place) -> Set[type]:
+    """Return the types of JSON of which a place without marks takes every value."""
+    if place.is_open:
+        return JSON_SCALARS
+    types = {each for each in JSON_SCALARS if each in place.members}
+    if float in types:
+        types.add(int)
+    return types
 
 
 def _is_other(kind: type) -> bool:
@@ -126,13 +170,18 @@ costs_of = lru_cache(maxsize=KEPT_MAX)(RecordCosts)
 
 def _size_of(record: Record) -> int:
     if record.is_pydantic:
-        return _MODEL + DICT * 2 * bool(getattr(record.kind, "__private_attributes__", ()))
+        if getattr(record.kind, "__private_attributes__", ()):  # they have a dict of their own
+            return _MODEL + DICT * 2
+        return _MODEL
     if record.is_dict:
         return DICT * 2
-    return _OBJECT if record.kind.__dictoffset__ else _SLOTTED_OBJECT
+    if record.kind.__dictoffset__:
+        return _OBJECT
+    return _SLOTTED_OBJECT
 
 
 def _default_size(record: Record, field: Field, place: Place, depth: int) -> int:
+    """Return the bytes of a field that is not sent. A factory is not run to find them out."""
     if field.required or record.is_dict:
         return 0
     # Pydantic copies a default that has no hash for each object.
@@ -140,7 +189,8 @@ def _default_size(record: Record, field: Field, place: Place, depth: int) -> int
         return VALUE
     items = len(field.default) if isinstance(field.default, Sized) else 0
     sizes = [costs_at(place).array + _SCALAR + items * VALUE]
-    for inner in place.records.values() if depth else ():
-        defaults = (_default_size(inner, *each, depth - 1) for each in places_in(inner))
-        sizes.append(_size_of(inner) + sum(defaults))
+    if depth:
+        for inner in place.records.values():
+            defaults = (_default_size(inner, *each, depth - 1) for each in places_in(inner))
+            sizes.append(_size_of(inner) + sum(defaults))
     return max(sizes)

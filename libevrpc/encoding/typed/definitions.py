@@ -9,18 +9,26 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType
-from typing import Any, get_args, get_origin
+from typing import Any, get_args
 from uuid import UUID
 
-from msgspec import NODEFAULT
-
-from libevrpc.encoding.hints import UNIONS, hint_or, is_alias, one_layer_less, shown
-from libevrpc.encoding.typed.other_types import BYTES, JSON_SCALARS, is_array
+from libevrpc.encoding.hints import (
+    UNIONS,
+    Hint,
+    hint_or,
+    is_alias,
+    marks_of,
+    one_layer_less,
+    origin_of,
+    shown,
+)
+from libevrpc.encoding.typed.contents import put
+from libevrpc.encoding.typed.other_types import BYTES, JSON_SCALARS, Plain, is_array
 from libevrpc.encoding.typed.own_types import conversion_of
-from libevrpc.encoding.typed.parts import hints_in, literals_of
-from libevrpc.encoding.typed.records import Record, put, record_of
+from libevrpc.encoding.typed.places import hints_in, literals_of
+from libevrpc.encoding.typed.records import Record, record_of
 
-_EXAMPLES: dict[type, Any] = {
+_EXAMPLES: dict[type, Plain] = {
     str: "",
     int: 0,
     float: 0.0,
@@ -38,11 +46,11 @@ _DEPTH_MAX = 3
 """Deeper classes of an example have only required fields: each level multiplies its size."""
 
 
-def definitions_in(*hints: Any) -> Iterator[tuple[str, str]]:
+def definitions_in(*hints: Hint) -> Iterator[tuple[str, str]]:
     """Yield the name and the definition of each class and enum in these hints."""
     for each in hints_in(*hints):
         if isinstance(each, enum.EnumType):
-            members: Mapping[str, Any] = each.__members__
+            members: Mapping[str, enum.Enum] = each.__members__
             lines = [f"{key} = {member.value!r}" for key, member in members.items()]
             yield each.__name__, definition(each, lines, "(Enum)")
         elif conversion := conversion_of(each):
@@ -53,18 +61,24 @@ def definitions_in(*hints: Any) -> Iterator[tuple[str, str]]:
 
 def definition(kind: type, lines: list[str], base: str = "") -> str:
     """Return the text of a class with its own docstring, and these lines as its body."""
-    doc = own_doc(kind)
-    body = [*(f'"""{doc}"""'.splitlines() if doc else ()), *lines] or ["..."]
-    return "\n".join([f"class {kind.__name__}{base}:", *(f"  {each}".rstrip() for each in body)])
+    body = lines
+    if doc := own_doc(kind):
+        body = f'"""{doc}"""'.splitlines() + lines
+    indented = [f"  {each}".rstrip() for each in body or ["..."]]
+    return "\n".join([f"class {kind.__name__}{base}:", *indented])
 
 
 def own_doc(kind: type) -> str:
     """Return the docstring that was written for a class; dataclasses and tuples make one up."""
     # From Python 3.15 on, a dataclass without a docstring holds a descriptor that makes one up.
     stored = vars(kind).get("__doc__")
-    doc = inspect.cleandoc(stored) if isinstance(stored, str) else ""
-    made_up = dataclasses.is_dataclass(kind) or issubclass(kind, tuple)
-    return "" if made_up and doc.startswith(f"{kind.__name__}(") else doc
+    if not isinstance(stored, str):
+        return ""
+    doc = inspect.cleandoc(stored)
+    may_be_made_up = dataclasses.is_dataclass(kind) or issubclass(kind, tuple)
+    if may_be_made_up and doc.startswith(f"{kind.__name__}("):
+        return ""
+    return doc
 
 
 def _field_lines(record: Record) -> Iterator[str]:
@@ -72,34 +86,43 @@ def _field_lines(record: Record) -> Iterator[str]:
     if record.tag:
         yield f"{record.tag[0]}: Literal[{record.tag[1]!r}]"
     for each in record.fields.values():
-        default = "" if each.required else f" = {shown_default(each.default)}"
+        line = f"{each.key}: {shown(each.hint)}"
+        if not each.required:
+            line += f" = {shown_default(each.default)}"
         read_as = ".".join(map(str, each.read_path))
-        note = "" if read_as == each.key else f"  # {read_as} in requests"
-        yield f"{each.key}: {shown(each.hint)}{default}{note}"
+        if read_as != each.key:
+            line += f"  # {read_as} in requests"
+        yield line
     for name, computed in record.computed_fields.items():
         hint = hint_or(getattr(computed.wrapped_property, "fget", None), "return", Any)
         yield f"{computed.alias or name}: {shown(hint)}  # computed, in results only"
 
 
-def shown_default(value: Any) -> str:
+def shown_default(value: object) -> str:
     """Return a default as it is written; "..." for one that is computed or is no plain constant."""
     if isinstance(value, enum.Enum):
         return f"{type(value).__name__}.{value.name}"
-    is_plain = value is not NODEFAULT and isinstance(value, str | int | float | bytes | None)
-    return repr(value) if is_plain else "..."
+    if isinstance(value, str | int | float | bytes | None):
+        return repr(value)
+    return "..."
 
 
-def example_of(hint: Any, depth: int = 0) -> Any:
+def example_of(hint: Hint, depth: int = 0) -> Plain:
     """Return a value of a type in JSON's form. It need not keep to constraints."""
     if depth > 2 * _DEPTH_MAX:  # required fields may form a circle
         return None
     if (inner := one_layer_less(hint)) is not hint:
-        least = _least_number(getattr(hint, "__metadata__", ()))
-        return example_of(inner, depth + is_alias(hint)) if least is None else least
-    kind, arguments = get_origin(hint) or hint, get_args(hint)
-    is_deep = depth > _DEPTH_MAX
+        if (least := _least_number(marks_of(hint))) is not None:
+            return least
+        if is_alias(hint):  # it may contain itself
+            depth += 1
+        return example_of(inner, depth)
+    kind = origin_of(hint)
+    arguments = get_args(hint)
     if kind in UNIONS:
-        return None if is_deep and NoneType in arguments else example_of(arguments[0], depth)
+        if depth > _DEPTH_MAX and NoneType in arguments:
+            return None
+        return example_of(arguments[0], depth)
     if not isinstance(kind, type):
         return next(iter(literals_of(hint)), None)
     if conversion := conversion_of(kind):
@@ -112,28 +135,33 @@ def example_of(hint: Any, depth: int = 0) -> Any:
         return [example_of(each, depth) for each in arguments]
     if issubclass(kind, enum.Enum):
         return next((each.value for each in kind if type(each.value) in JSON_SCALARS), None)
-    if issubclass(kind, Iterable) and arguments and not issubclass(kind, Mapping):
-        return [] if is_deep else [example_of(arguments[0], depth)]
+    if issubclass(kind, Mapping):
+        return {}
+    if issubclass(kind, Iterable) and arguments:
+        return [example_of(arguments[0], depth)] if depth <= _DEPTH_MAX else []
     if issubclass(kind, Collection) and not issubclass(kind, (str, *BYTES)):
-        return {} if issubclass(kind, Mapping) else []
+        return []
     return _EXAMPLES.get(kind, "")  # most types that only Pydantic knows are sent as text
 
 
-def _least_number(marks: Iterable[Any]) -> Any:
+def _least_number(marks: Iterable[object]) -> float | None:
     """Return a number that keeps to the lower limit among these marks; None if there is none."""
-    for mark in (inner for each in marks for inner in getattr(each, "metadata", [each])):
-        for name, step in (("gt", 1), ("ge", 0)):
-            if isinstance(limit := getattr(mark, name, None), int | float):
-                return limit + step
+    for mark in marks:
+        for rule in getattr(mark, "metadata", [mark]):  # Pydantic's `Field` holds several
+            for name, step in (("gt", 1), ("ge", 0)):
+                if isinstance(limit := getattr(rule, name, None), int | float):
+                    return limit + step
     return None
 
 
-def _object_example(record: Record, depth: int) -> Any:
-    values = dict([record.tag] if record.tag else [])
+def _object_example(record: Record, depth: int) -> Plain:
+    values = record.tag_map()
     shows_all = depth <= _DEPTH_MAX and not record.is_pydantic
     for each in record.fields.values():
         if each.required or shows_all or literals_of(each.hint) or record.is_root_model:
             put(values, each.read_path, example_of(each.hint, depth + 1))
     if record.is_root_model:
         return values["root"]
-    return list(values.values()) if record.is_array else values
+    if record.is_array:
+        return list(values.values())
+    return values

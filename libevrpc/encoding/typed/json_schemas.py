@@ -9,23 +9,31 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.builder import form_of
-from libevrpc.encoding.typed.forms import Form, PydanticForm, WireTypes, forms_in
-from libevrpc.encoding.typed.generators import (
+from libevrpc.encoding.typed.choices import ChoiceForm
+from libevrpc.encoding.typed.client_generators import (
     COMPONENTS,
-    Schema,
+    JsonSchema,
     adapt_for_generators,
     schemas_within,
 )
+from libevrpc.encoding.typed.forms import Form, PydanticForm, WireTypes, forms_in
 from libevrpc.encoding.typed.other_types import is_array
-from libevrpc.encoding.typed.parts import hints_in
+from libevrpc.encoding.typed.places import hints_in
 
-_MODEL, _OUTPUT = "pydantic.", "-Output"
+_MODEL = "pydantic."
+"""Begins the names of Pydantic's schemas, which would otherwise collide with those of msgspec."""
+_OUTPUT = "-Output"
+_CHOICE = "x-libevrpc-choice"
+"""The key of a placeholder, which holds the index of a `ChoiceForm` until its members are known."""
 _VALUE_KEYS = {"default", "examples", "minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"}
 Mode = Literal["validation", "serialization"]
 
 
-def schemas_of(inputs: list[Any], outputs: list[Any]) -> tuple[list[Schema], dict[str, Schema]]:
+def schemas_of(
+    inputs: list[Hint], outputs: list[Hint]
+) -> tuple[list[JsonSchema], dict[str, JsonSchema]]:
     """Return the schemas of the inputs and then the outputs, and those to which they refer.
 
     A class that is written otherwise than it is read, as with a computed field, gets a second
@@ -36,52 +44,71 @@ def schemas_of(inputs: list[Any], outputs: list[Any]) -> tuple[list[Schema], dic
     # Both runs see all hints, so that they give each class the same name.
     read, read_components = _described(forms, "validation")
     written, written_components = _described(forms, "serialization")
-    read, written = read[: len(inputs)], written[len(inputs) :]
+    read = read[: len(inputs)]
+    written = written[len(inputs) :]
     components = _referred_to(read, read_components)
     written_components = _referred_to(written, written_components)
+    # Renaming a class changes those that refer to it, so this repeats until none differs.
     while differing := [
         name for name, each in written_components.items() if components.get(name, each) != each
     ]:
         for name in differing:
             written_components[name + _OUTPUT] = written_components.pop(name)
         for holder, key in _references_in([*written, *written_components.values()]):
-            holder[key] += _OUTPUT * (holder[key].removeprefix(COMPONENTS) in differing)
+            if holder[key].removeprefix(COMPONENTS) in differing:
+                holder[key] += _OUTPUT
     components |= written_components
     _allow_combined_flags(components, hints)
     adapt_for_generators([*read, *written], components)
     return [*read, *written], components
 
 
-def _described(forms: list[Form], mode: Mode) -> tuple[list[Schema], dict[str, Schema]]:
-    parts = [each for each in forms_in(*forms) if isinstance(each, PydanticForm)]
-    of_parts, of_models = _by_pydantic(parts, mode) if parts else ({}, {})
+def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[str, JsonSchema]]:
+    """Return the schema of each form, and those of all classes by their names."""
+    every = forms_in(*forms)
+    of_parts, of_models = _by_pydantic([e for e in every if isinstance(e, PydanticForm)], mode)
+    # msgspec would refuse the union of a `ChoiceForm`, so it describes each member alone.
+    choices = [each for each in every if isinstance(each, ChoiceForm)]
+    members: list[Form] = []
+    for index, choice in enumerate(choices):
+        of_parts[choice] = {_CHOICE: index}
+        members += choice.parts
     wires = WireTypes(
         lambda form: Annotated[Any, msgspec.Meta(extra_json_schema=of_parts[form])],
         has_defaults=True,
     )
     schemas, components = msgspec.json.schema_components(
-        [_describable(wires.of(each)) for each in forms],
+        [_describable(wires.of(each)) for each in (*forms, *members)],
         schema_hook=_other_type,
         ref_template=COMPONENTS + "{name}",
     )
-    # The copy shares no part with another, so each can be changed in place.
+    # `to_builtins` makes a copy that shares no part with another, so each can be changed in place.
     found, components = msgspec.to_builtins([list(schemas), components | of_models])
-    for each in schemas_within([*found, *components.values()]):
+    of_members = dict(zip(members, found[len(forms) :], strict=True))
+    for each in list(schemas_within([*found, *components.values()])):
         for key in each.keys() & _VALUE_KEYS:
             if not _is_json(each[key]):
                 del each[key]
-    return found, components
+        if _CHOICE in each:
+            each["anyOf"] = [of_members[member] for member in choices[each.pop(_CHOICE)].parts]
+    return msgspec.to_builtins(found[: len(forms)]), msgspec.to_builtins(components)
 
 
-def _by_pydantic(forms: list[PydanticForm], mode: Mode) -> tuple[dict[Any, Any], dict[str, Schema]]:
+def _by_pydantic(
+    forms: list[PydanticForm], mode: Mode
+) -> tuple[dict[Form, JsonSchema], dict[str, JsonSchema]]:
     """Return the schema of each form, and those of the classes in them by their names."""
+    if not forms:  # Pydantic may not be installed
+        return {}, {}
     from libevrpc.encoding.typed.models.adapter import QuietSchemas
 
     class Lenient(QuietSchemas):
-        def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> Schema:
+        def handle_invalid_for_json_schema(self, schema: object, error_info: str) -> JsonSchema:
             return {}
 
-        def json_schema(self, schema: Any) -> Schema:  # a `Json` field is text in results too
+        def json_schema(
+            self, schema: object
+        ) -> JsonSchema:  # a `Json` field is text in results too
             return {"type": "string", "contentMediaType": "application/json"}
 
     generator = Lenient(ref_template=COMPONENTS + _MODEL + "{model}")
@@ -94,7 +121,7 @@ def _by_pydantic(forms: list[PydanticForm], mode: Mode) -> tuple[dict[Any, Any],
     )
 
 
-def _other_type(kind: type) -> Schema:
+def _other_type(kind: type) -> JsonSchema:
     if is_array(kind):
         from libevrpc.encoding.typed.arrays import SCHEMA
 
@@ -102,7 +129,8 @@ def _other_type(kind: type) -> Schema:
     return {"description": "Any value."}
 
 
-def _describable(wire_type: Any) -> Any:
+def _describable(wire_type: Hint) -> Hint:
+    """Return a wire type, or one for any value if msgspec cannot describe it."""
     try:
         msgspec.json.schema(wire_type, schema_hook=_other_type)
     except TypeError:  # msgspec writes defaults without the hook for other types
@@ -110,19 +138,23 @@ def _describable(wire_type: Any) -> Any:
     return wire_type
 
 
-def _references_in(schemas: list[Any]) -> Iterator[tuple[dict[str, str], str]]:
+def _references_in(schemas: list[JsonSchema]) -> Iterator[tuple[dict[str, str], str]]:
     """Yield each reference as the dict that holds it, and its key there."""
     for each in schemas_within(schemas):
         if "$ref" in each:
             yield each, "$ref"
         given = each.get("discriminator")  # `json_schema_extra` may set it to anything
-        mapping = given.get("mapping", {}) if isinstance(given, dict) else {}
-        yield from ((mapping, key) for key in mapping if isinstance(mapping[key], str))
+        if isinstance(given, dict):
+            mapping = given.get("mapping", {})
+            yield from ((mapping, key) for key in mapping if isinstance(mapping[key], str))
 
 
-def _referred_to(schemas: list[Schema], components: dict[str, Schema]) -> dict[str, Schema]:
+def _referred_to(
+    schemas: list[JsonSchema], components: dict[str, JsonSchema]
+) -> dict[str, JsonSchema]:
     """Return the components that these schemas need."""
-    found, left = {}, list(schemas)
+    found = {}
+    left = list(schemas)
     for each in left:
         for holder, key in _references_in([each]):
             name = holder[key].removeprefix(COMPONENTS)
@@ -132,7 +164,8 @@ def _referred_to(schemas: list[Schema], components: dict[str, Schema]) -> dict[s
     return found
 
 
-def _allow_combined_flags(components: dict[str, Schema], hints: list[Any]) -> None:
+def _allow_combined_flags(components: dict[str, JsonSchema], hints: list[Hint]) -> None:
+    """Describe each `Flag` as an integer. Its schema would list only the single flags."""
     enums = (each for each in hints_in(*hints) if isinstance(each, EnumType))
     flags = {each.__name__ for each in enums if issubclass(each, Flag)}
     for schema in components.values():
@@ -140,7 +173,7 @@ def _allow_combined_flags(components: dict[str, Schema], hints: list[Any]) -> No
             schema |= {"type": "integer", "examples": schema.pop("enum")}
 
 
-def _is_json(value: Any) -> bool:
+def _is_json(value: object) -> bool:
     """Return False for a default or a limit with NaN or infinity."""
     try:
         json.dumps(value, allow_nan=False)

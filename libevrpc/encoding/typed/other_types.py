@@ -23,14 +23,22 @@ from enum import Enum
 from importlib.util import find_spec
 from operator import methodcaller
 from types import NoneType
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from msgspec.msgpack import Ext
 
 from libevrpc.encoding.buffers import may_share
+from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.problems import unsendable
 from libevrpc.errors import with_article
+
+Value: TypeAlias = Any
+"""An object of the program: an argument, a result, or a part of one."""
+Plain: TypeAlias = Any
+"""A part of a message in the types of JSON or msgpack: dicts, lists and scalars."""
+FieldInfo: TypeAlias = Any
+"""Pydantic's description of a field. Its class cannot be named without importing Pydantic."""
 
 BYTES: Final = (bytes, bytearray, memoryview)
 JSON_SCALARS: Final = frozenset({NoneType, bool, int, float, str})
@@ -43,9 +51,11 @@ ARRAY_DATA: Final = 1
 second copy for an array that can be written cost a third of a call with 8 MiB."""
 _offset_of = methodcaller("utcoffset")
 _MINUTE = timedelta(minutes=1)
+_SECRETS = ("SecretStr", "SecretBytes", "Secret")
 
 
-def _is_subclass(kind: Any, module: str, name: str) -> bool:
+def _is_subclass(kind: Hint, module: str, name: str) -> bool:
+    """Return True for a subclass of a library's class, if the program has loaded that library."""
     base = getattr(sys.modules.get(module), name, None)
     return base is not None and isinstance(kind, type) and base in kind.__mro__
 
@@ -55,51 +65,52 @@ def has_pydantic() -> bool:
     return all(find_spec(name) for name in ("pydantic", "pydantic_core"))
 
 
-def is_model(kind: Any) -> bool:
+def is_model(kind: Hint) -> bool:
     """Return True for a model class of Pydantic 2."""
     return is_pydantic_class(kind) and _is_subclass(kind, "pydantic.main", "BaseModel")
 
 
-def is_pydantic_class(kind: Any) -> bool:
+def is_pydantic_class(kind: Hint) -> bool:
     """Return True for a model or a dataclass of Pydantic 2."""
     return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__")
 
 
-def pydantic_fields(kind: Any) -> Any:
+def pydantic_fields(kind: Hint) -> dict[str, FieldInfo]:
     """Return the fields of a class of Pydantic. Before 2.10, a model has only `model_fields`."""
     return getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
 
 
-def is_field_info(value: Any) -> bool:
+def is_field_info(value: object) -> bool:
     """Return True for a result of Pydantic's `Field(...)`."""
     return _is_subclass(type(value), "pydantic.fields", "FieldInfo")
 
 
-def is_secret(value: Any) -> bool:
+def is_secret(value: object) -> bool:
     """Return True for one of Pydantic's secrets, which it writes as asterisks."""
-    return hasattr(type(value), "get_secret_value") and any(
-        _is_subclass(type(value), "pydantic.types", name)
-        for name in ("SecretStr", "SecretBytes", "Secret")
-    )
+    kind = type(value)
+    if not hasattr(kind, "get_secret_value"):
+        return False
+    return any(_is_subclass(kind, "pydantic.types", name) for name in _SECRETS)
 
 
-def open_variables(kind: Any) -> tuple[Any, ...]:
+def open_variables(kind: Hint) -> tuple[Hint, ...]:
     """Return the type variables of a generic model, which Python's substitution does not reach."""
-    metadata = getattr(kind, "__pydantic_generic_metadata__", {}) if is_model(kind) else {}
-    return tuple(metadata.get("parameters", ()))
+    if not is_model(kind):
+        return ()
+    return tuple(getattr(kind, "__pydantic_generic_metadata__", {}).get("parameters", ()))
 
 
-def is_array(kind: Any) -> bool:
+def is_array(kind: Hint) -> bool:
     """Return True for the class `numpy.ndarray` itself."""
     return kind is getattr(sys.modules.get("numpy"), "ndarray", NotImplemented)
 
 
-def is_array_value(value: Any) -> bool:
+def is_array_value(value: object) -> bool:
     """Return True for an array of numpy, also of a subclass."""
     return _is_subclass(type(value), "numpy", "ndarray")
 
 
-def have_whole_minutes(times: list[Any]) -> bool:
+def have_whole_minutes(times: list[Value]) -> bool:
     """Return True if no offset from UTC has seconds, which RFC 3339 cannot express."""
     for offset in set(map(_offset_of, times)):  # noqa: SIM110 - a generator would double the time
         if offset and offset % _MINUTE:
@@ -114,14 +125,17 @@ def in_whole_minutes(value: datetime | time) -> datetime | time:
     offset, and so send another instant. Rounding up keeps midnight on its day.
     """
     offset = value.utcoffset()
-    if not offset or not (missing := -offset % _MINUTE):
+    if not offset:
+        return value
+    missing = -offset % _MINUTE
+    if not missing:
         return value
     if isinstance(value, time):
         raise unsendable("a time whose offset from UTC has seconds")
     return value.replace(tzinfo=timezone(offset + missing)) + missing
 
 
-def simplified(value: Any) -> Any:
+def simplified(value: Value) -> Value:
     """Return a scalar of a subclass or of numpy as a built-in one, a collection as a list or dict.
 
     Raises:
@@ -132,10 +146,14 @@ def simplified(value: Any) -> Any:
         return value.item()
     if isinstance(value, datetime) and value == value:  # of pandas or pendulum, but not NaT
         return datetime.isoformat(in_whole_minutes(value))  # type: ignore[arg-type]
-    if isinstance(value, str | UserString):
-        return str.__str__(value) if isinstance(value, str) else value.data
-    if isinstance(value, int | float):
-        return int(value) if isinstance(value, int) else float(value)
+    if isinstance(value, str):
+        return str.__str__(value)  # the subclass's own `__str__` may show something else
+    if isinstance(value, UserString):
+        return value.data
+    if isinstance(value, int):
+        return int(value)
+    if isinstance(value, float):
+        return float(value)
     if isinstance(value, BYTES):
         return bytes(value)
     if not isinstance(value, Collection) or isinstance(value, type):
@@ -146,10 +164,12 @@ def simplified(value: Any) -> Any:
     if not _iterates_whole(value):
         text = "iterating would not send all of it, so convert it to a dict or a list"
         raise unsendable(f"{with_article(kind.__name__)}; {text}")
-    return dict(value) if isinstance(value, Mapping) else list(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    return list(value)
 
 
-def _iterates_whole(value: Any) -> bool:
+def _iterates_whole(value: Value) -> bool:
     """Return False for a collection that has more than its items, as far as that can be seen."""
     if isinstance(value, Mapping):  # that of a query string or of headers may repeat a key
         pairs = getattr(value, "multi_items", value.items)()
@@ -165,32 +185,35 @@ def _iterates_whole(value: Any) -> bool:
             value[0]
         except (LookupError, TypeError):  # it has values under the keys that it yields
             return False
+    # A page of results, for example, may hold its items in one attribute, but no total beside them.
     attributes = getattr(value, "__dict__", {}).items()
     public = [each for name, each in attributes if not name.startswith("_")]
-    return len(public) < 2 and all(
-        isinstance(each, Sized) and len(each) == len(value) for each in public
-    )
+    if len(public) == 1:
+        return isinstance(public[0], Sized) and len(public[0]) == len(value)
+    return not public
 
 
-def has_items(value: Any) -> bool:
+def has_items(value: Value) -> bool:
     """Return True for an object that can stand for a list, such as a generator or a query."""
     if isinstance(value, (str, UserString, *BYTES, Mapping, type, Enum)) or is_model(type(value)):
         return False
     return isinstance(value, Iterable) and not is_table(value) and getattr(value, "ndim", 1) != 0
 
 
-def is_table(value: Any) -> bool:
+def is_table(value: Value) -> bool:
     """Return True for an object that yields the names of its parts, such as a DataFrame."""
     has_names = hasattr(type(value), "keys") or hasattr(type(value), "columns")
     yields_items = isinstance(value, Sequence | Iterator) or getattr(value, "ndim", None) == 1
     return has_names and isinstance(value, Collection) and not yields_items
 
 
-def read_extension(code: int, data: memoryview) -> Any:
+def read_extension(code: int, data: memoryview) -> object:
     """Return the value of one of msgpack's extensions; an `ext_hook`."""
     if code != ARRAY_DATA:
         return Ext(code, bytes(data))
     # A message that may be written belongs to its array; see `new_buffer`.
     message = data.obj
     is_own = type(message) is bytearray and not data.readonly and may_share(len(data), len(message))
-    return data if is_own else bytearray(data)
+    if is_own:
+        return data
+    return bytearray(data)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import PurePath
 from typing import Any, NamedTuple, TypeVar
 
+from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
 from libevrpc.errors import UsageError
 
@@ -17,18 +18,18 @@ _FIXED_MODULES = ("builtins", "datetime", "decimal", "uuid")
 class Conversion(NamedTuple):
     """The arguments of `register_type`."""
 
-    sent_as: Any
+    sent_as: Hint
     encode: Callable[[Any], Any]
     decode: Callable[[Any], Any]
 
-    def encoded(self, value: Any) -> Any:
+    def encoded(self, value: object) -> object:
         """Return what is sent for an instance; raise UnfitError if `encode` fails."""
         try:
             return self.encode(value)
         except Exception as exc:
             raise unsendable(f"{type(exc).__name__}: {exc}") from exc
 
-    def decoded(self, value: Any) -> Any:
+    def decoded(self, value: object) -> object:
         """Return the instance for a received value; raise UnfitError if `decode` fails."""
         try:
             return self.decode(value)
@@ -64,7 +65,7 @@ def register_type(
     REGISTERED[kind] = Conversion(sent_as, encode, decode)
 
 
-def conversion_of(kind: Any) -> Conversion | None:
+def conversion_of(kind: Hint) -> Conversion | None:
     """Return the conversion of exactly this class, which is registered or is a kind of path."""
     if not isinstance(kind, type):
         return None
@@ -77,5 +78,7 @@ def conversion_for(value: object) -> Conversion | None:
     """Return the conversion of a value's class, or of the nearest base class that has one."""
     if not (REGISTERED or isinstance(value, PurePath)):
         return None
-    bases = type(value).__mro__
-    return next(filter(None, map(REGISTERED.get, bases)), None) or conversion_of(type(value))
+    for base in type(value).__mro__:
+        if base in REGISTERED:
+            return REGISTERED[base]
+    return conversion_of(type(value))

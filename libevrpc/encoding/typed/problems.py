@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Final, TypeVar
 
 REFUSALS: Final = (ValueError, TypeError, AssertionError)
 """The exceptions with which a program's own validation refuses a value."""
 _PLACE = re.compile(r"(.*) - at (`key` in )?`\$([^`]*)`", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(.*)`")
+"""These two match msgspec's texts. Its errors have no attribute for the path."""
 _KEY_CHARACTERS_MAX = 100
+"""The key of a map comes from the peer, and may be of any length."""
+_Made = TypeVar("_Made")
 
 
 class UnfitError(ValueError):
@@ -23,13 +26,16 @@ class UnfitError(ValueError):
 
     def within(self, *keys: object) -> UnfitError:
         """Put names of fields, keys or indexes before the path; return the error itself."""
-        self.path = "".join(map(_step, keys)) + self.path
+        for key in reversed(keys):
+            self.path = _step(key) + self.path
         return self
 
 
 def _step(key: object) -> str:
     shown = str(key)[:_KEY_CHARACTERS_MAX]
-    return f".{shown}" if isinstance(key, str) else f"[{shown}]"
+    if isinstance(key, str):
+        return f".{shown}"
+    return f"[{shown}]"
 
 
 def unsendable(reason: object) -> UnfitError:
@@ -45,17 +51,19 @@ def unfit_for(error: Exception) -> UnfitError:
         return error
     if not isinstance(error, msgspec.ValidationError):
         return UnfitError(f"{type(error).__name__}: {error}")
-    problem, path = str(error), ""
+    problem = str(error)
+    path = ""
     if place := _PLACE.fullmatch(problem):
-        problem = "a key: " * bool(place[2]) + place[1]
-        path = place[3]
+        problem, is_in_key, path = place.groups()
+        if is_in_key:
+            problem = f"a key: {problem}"
     if missing := _MISSING.fullmatch(problem):
         return UnfitError("this required field is missing", f"{path}.{missing[1]}")
     # Of the extensions of msgpack, a program sends only a datetime by mistake.
     return UnfitError(problem.replace("got `ext`", "got `datetime`"), path)
 
 
-def at(key: object, function: Callable[..., Any], *arguments: Any) -> Any:
+def at(key: object, function: Callable[..., _Made], *arguments: object) -> _Made:
     """Call a function for one part of a value, and add that part's key to the path of its error."""
     try:
         return function(*arguments)
@@ -63,7 +71,9 @@ def at(key: object, function: Callable[..., Any], *arguments: Any) -> Any:
         raise error.within(key) from None
 
 
-def each_item(function: Callable[..., Any], items: Iterable[Any], *arguments: Any) -> list[Any]:
+def each_item(
+    function: Callable[..., _Made], items: Iterable[object], *arguments: object
+) -> list[_Made]:
     """Return what a function makes of each item, and add the index to the path of its error."""
     made = []
     try:

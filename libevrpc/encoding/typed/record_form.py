@@ -6,7 +6,7 @@ import contextlib
 import copy
 import enum
 import inspect
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import chain, count
 from operator import attrgetter
@@ -17,18 +17,21 @@ import msgspec
 from msgspec import NODEFAULT, UNSET
 from msgspec.structs import astuple
 
-from libevrpc.encoding.hints import bare, shown
+from libevrpc.encoding.hints import Hint, bare, shown
 from libevrpc.encoding.typed.comparison import Comparison
 from libevrpc.encoding.typed.definitions import own_doc
 from libevrpc.encoding.typed.forms import Form, WireTypes, forms_in
-from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, has_items, is_model
-from libevrpc.encoding.typed.parts import literals_of, place_of, places_in
+from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, Value, has_items, is_model
+from libevrpc.encoding.typed.places import literals_of, place_of, places_in
 from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, at, unfit_for
 from libevrpc.encoding.typed.records import Field, Record, record_of
 from libevrpc.encoding.typed.untyped import write_untyped
 from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, to_plain
 
-_COMPARISON = Comparison()
+Tag = tuple[str, Value]
+"""The key of a `Literal` field and one of its values, by which a union's member is recognised."""
+_TO_THE_LAST_DIGIT = Comparison(allows_rounding=False)
+_AS_RESULT = Writing(Purpose.RESULT, False)
 
 
 class RecordForm(Form):
@@ -37,29 +40,29 @@ class RecordForm(Form):
     Unless the form is native, a Struct with the same fields stands in for the class as wire type.
 
     Args:
-        tag: the key of a `Literal` field and one of its values, as a member of a union has them.
+        tag: of a member of a union. msgspec knows tags only in Structs, so it needs a stand-in.
+        is_for_results: see `form_of`.
 
     Attributes:
         fields: those of the record without the tag. The builder adds their forms to `parts`.
     """
 
-    def __init__(self, record: Record, tag: tuple[str, Any] | None, is_for_results: bool) -> None:
+    def __init__(self, record: Record, tag: Tag | None, is_for_results: bool) -> None:
         super().__init__(record.hint)
         self.record = record
         self.is_for_results = is_for_results
         self.is_native = tag is None
         self._tag = tag or record.tag
-        self.fields = [each for each in record.fields.values() if not tag or each.key != tag[0]]
-        self._tag_values = {
-            each.name: get_args(bare(each.hint))[literals_of(each.hint).index(tag[1])]
-            for each in record.fields.values()
-            if tag and each.key == tag[0]
-        }
-        self._keys_with_defaults = frozenset(
-            each.key
-            for each in self.fields
-            if each.factory or not (each.default is NODEFAULT or each.default is UNSET)
-        )
+        self.fields: list[Field] = []
+        # The stand-in has no field for the tag, so an object gets that attribute from here.
+        self._tag_values: dict[str, Value] = {}
+        for field in record.fields.values():
+            if tag and field.key == tag[0]:
+                index = literals_of(field.hint).index(tag[1])
+                self._tag_values[field.name] = get_args(bare(field.hint))[index]
+            else:
+                self.fields.append(field)
+        self._keys_with_defaults = {each.key for each in self.fields if _has_default(each)}
         if record.is_dict:
             self.classes = frozenset({dict})
 
@@ -74,27 +77,37 @@ class RecordForm(Form):
         found = self._class_attributes().values()
         return bool(self.unfit_defaults) or any(hasattr(type(each), "__get__") for each in found)
 
-    def _class_attributes(self) -> dict[str, Any]:
-        names = self.record.fields if self.record.has_attributes else ()
-        found = {name: inspect.getattr_static(self.record.kind, name, UNSET) for name in names}
-        return {
-            name: each
-            for name, each in found.items()
-            if each is not UNSET and not inspect.ismemberdescriptor(each)
-        }
+    def _class_attributes(self) -> dict[str, object]:
+        """Return what the class itself has under the names of its fields, other than slots."""
+        if not self.record.has_attributes:
+            return {}
+        found = {}
+        for name in self.record.fields:
+            attribute = inspect.getattr_static(self.record.kind, name, UNSET)
+            if attribute is not UNSET and not inspect.ismemberdescriptor(attribute):
+                found[name] = attribute
+        return found
 
     @cached_property
     def unfit_defaults(self) -> set[Field]:
         """The fields whose default lacks the annotated type, as in `size: int = None`."""
-        return {
-            field
-            for field, form in zip(self.fields, self.parts, strict=True)
-            if type(field.default) in SCALARS and not _fits(form, field.default)
-        }
+        unfit = set()
+        for field, form in self._field_forms():
+            if type(field.default) in SCALARS and not _fits(form, field.default):
+                unfit.add(field)
+        return unfit
+
+    @cached_property
+    def contains_itself(self) -> bool:
+        """Whether the class is recursive."""
+        return any(getattr(each, "record", None) is self.record for each in forms_in(*self.parts))
+
+    def _field_forms(self) -> Iterator[tuple[Field, Form]]:
+        return zip(self.fields, self.parts, strict=True)
 
     # -- wire types ---------------------------------------------------------------------
 
-    def wire_type(self, wires: WireTypes) -> Any:
+    def wire_type(self, wires: WireTypes) -> Hint:
         """See `Form`."""
         identity = self.record, self._tag
         if identity not in wires.stand_ins:
@@ -105,11 +118,12 @@ class RecordForm(Form):
             made.__annotations__ = dict(zip(made.__struct_fields__, types, strict=True))
         return wires.stand_ins[identity]
 
-    def outline(self) -> Any:
+    def outline(self) -> Hint:
         """See `Form`."""
         return self._stand_in([])
 
-    def _stand_in(self, fields: list[Any]) -> type[msgspec.Struct]:
+    def _stand_in(self, fields: list[object]) -> type[msgspec.Struct]:
+        """Return a Struct that is sent as the class is. Only its keys come from the program."""
         record = self.record
         tag_field, tag = self._tag or (None, None)
         return msgspec.defstruct(
@@ -127,11 +141,13 @@ class RecordForm(Form):
 
     # -- writing ------------------------------------------------------------------------
 
-    def are_ready(self, values: list[Any]) -> bool:
+    def are_ready(self, values: list[Value]) -> bool:
         """See `Form`."""
         if not values:
             return True
-        if self._tag_values or (self.contains_itself and len(set(map(id, values))) < len(values)):
+        if self._tag_values:
+            return False
+        if self.contains_itself and len(set(map(id, values))) < len(values):
             return False  # objects that refer to each other would multiply at each level
         kinds = set(map(type, values))
         if kinds == {dict}:
@@ -148,7 +164,7 @@ class RecordForm(Form):
             return False
         return not self.needs_writing
 
-    def _are_subclasses_ready(self, kinds: set[type], values: list[Any]) -> bool:
+    def _are_subclasses_ready(self, kinds: set[type], values: list[Value]) -> bool:
         """Return True if they hold all fields. The validation of a result drops their others."""
         names = frozenset(self.record.fields)
         if not (self.is_for_results and self.record.has_attributes):
@@ -158,10 +174,11 @@ class RecordForm(Form):
                 return False
         return all(map(names.issubset, map(vars, values)))
 
-    def _are_dicts_ready(self, values: list[Any]) -> bool:
-        if self.record.has_post_init or self.record.is_array or self._tag:
+    def _are_dicts_ready(self, values: list[Value]) -> bool:
+        """Return True if dicts that stand for the objects leave no default to be filled in."""
+        if self.record.has_post_init or self.record.is_array or self._tag or self.unfit_defaults:
             return False
-        if not all(map(self._keys_with_defaults.issubset, values)) or self.unfit_defaults:
+        if not all(map(self._keys_with_defaults.issubset, values)):
             return False
         for field, form in self._unready_fields:
             if not form.are_ready([each[field.key] for each in values if field.key in each]):
@@ -170,39 +187,47 @@ class RecordForm(Form):
 
     @cached_property
     def _unready_fields(self) -> list[tuple[Field, Form]]:
-        pairs = zip(self.fields, self.parts, strict=True)
-        return [(field, form) for field, form in pairs if not form.is_always_ready]
+        return [(field, form) for field, form in self._field_forms() if not form.is_always_ready]
 
-    @cached_property
-    def contains_itself(self) -> bool:
-        """Whether the class is recursive."""
-        return any(getattr(each, "record", None) is self.record for each in forms_in(*self.parts))
-
-    def write(self, value: Any, how: Writing) -> Any:
+    def write(self, value: Value, how: Writing) -> Value:
         """See `Form`."""
         record = self.record
         if how.is_result and record.has_post_init:
             value = self.complete(value)
-        if (given := self._given(value, how)) is None:
+        given = self._given(value, how)
+        if given is None:
             if type(value) not in SCALARS and not isinstance(value, Collection):
                 raise self._unexpected(value)
             return write_untyped(value, how)  # the validation names what it is instead
         if self._is_flat and JSON_SCALARS.issuperset(map(type, given.values())):
-            return self._constant_defaults | given if how.is_result else given
+            if how.is_result:
+                return self._constant_defaults | given
+            return given
         if not (self.is_native or how.in_instance) and record.has_attributes:
             how = how._replace(in_instance=isinstance(value, record.kind))
-        written = {self._tag[0]: given.pop(self._tag[0], self._tag[1])} if self._tag else {}
-        for field, form in zip(self.fields, self.parts, strict=True):
+        written = self._written_fields(given, how)
+        if given and (record.forbids_unknown or not how.is_result):  # the validation decides
+            written |= write_untyped(given, how)
+        if record.is_array:
+            return list(written.values())
+        return written
+
+    def _written_fields(self, given: dict[Value, Value], how: Writing) -> dict[str, Value]:
+        """Write the tag and the fields, and remove them from `given`, which keeps unknown keys."""
+        written = {}
+        if self._tag:
+            key, tag = self._tag
+            written[key] = given.pop(key, tag)
+        for field, form in self._field_forms():
             part = given.pop(field.key, UNSET)
             if part is UNSET and how.is_result:  # the caller may have no class with the default
                 part = field.make_default()
             if part is UNSET or part is NODEFAULT or self._leaves_out(field, part):
                 continue
-            is_ready = form.is_native and type(part) in JSON_SCALARS
-            written[field.key] = part if is_ready else at(field.key, form.write, part, how)
-        if given and (record.forbids_unknown or not how.is_result):  # the validation decides
-            written |= write_untyped(given, how)
-        return list(written.values()) if record.is_array else written
+            if not (form.is_native and type(part) in JSON_SCALARS):
+                part = at(field.key, form.write, part, how)
+            written[field.key] = part
+        return written
 
     @cached_property
     def _is_flat(self) -> bool:
@@ -212,64 +237,77 @@ class RecordForm(Form):
         return is_usual and has_defaults
 
     @cached_property
-    def _constant_defaults(self) -> dict[str, Any]:
+    def _constant_defaults(self) -> dict[str, Value]:
         return {
             each.key: each.default for each in self.fields if type(each.default) in JSON_SCALARS
         }
 
-    def _unexpected(self, value: Any) -> UnfitError:
+    def _unexpected(self, value: Value) -> UnfitError:
         return UnfitError(f"Expected `{shown(self.hint)}`, got `{type(value).__name__}`")
 
-    def _leaves_out(self, field: Field, value: Any) -> bool:
+    def _leaves_out(self, field: Field, value: Value) -> bool:
+        """Return True for a default that the receiver would refuse, or that the class omits."""
         if value is field.default and field in self.unfit_defaults and not self.record.is_array:
             return True
         return self.record.omits(field, value)
 
-    def _given(self, value: Any, how: Writing) -> dict[Any, Any] | None:
+    def _given(self, value: Value, how: Writing) -> dict[Value, Value] | None:
         """Return the fields of an object, a dict or a tuple by their keys; None: it has none."""
         fields = self.record.fields.values()
         if not self.record.is_dict and isinstance(value, self.record.kind):
             return {each.key: getattr(value, each.name, UNSET) for each in fields}
         if self.record.is_array:
-            keys = [*(self._tag or ())[:1], *(each.key for each in fields)]
-            return dict(zip(chain(keys, map(str, count())), value)) if has_items(value) else None  # noqa: B905
+            if not has_items(value):
+                return None
+            # Surplus items get numbers as their keys, so that the validation finds them.
+            keys = chain(self.record.tag_map(), (each.key for each in fields), map(str, count()))
+            return dict(zip(keys, value, strict=False))
         if isinstance(value, Mapping):
             return dict(value)
-        if (other := record_of(type(value))) is None or other.is_array:
+        other = record_of(type(value))
+        if other is None or other.is_array:
             return None
         return self._given_by_other_class(value, other, how)
 
-    def _given_by_other_class(self, value: Any, other: Record, how: Writing) -> dict[Any, Any]:
+    def _given_by_other_class(
+        self, value: Value, other: Record, how: Writing
+    ) -> dict[Value, Value]:
         """Return what the object writes under each key, or else its attribute of that name."""
         names = {each.key: each.name for each in other.fields.values()}
         fields = self.record.fields.values()
         given = {each.key: getattr(value, names.get(each.key, each.name), UNSET) for each in fields}
         if is_model(other.kind):  # its serializers apply, and the fields that it excludes stay out
             dumped = to_plain(write_untyped(value, how))
-            for field, form in zip(self.fields, self.parts, strict=True):
+            for field, form in self._field_forms():
                 own = other.fields.get(names.get(field.key, field.name))
                 if own and (form.is_native or own.key not in dumped):
                     given[field.key] = dumped.get(own.key, UNSET)
-        return given | dict([other.tag] if other.tag and self._tag else [])
+        if self._tag:
+            given |= other.tag_map()
+        return given
 
-    def can_write(self, value: Any) -> bool:
+    def can_write(self, value: Value) -> bool:
         """See `Form`."""
         if self.record.is_array and not isinstance(value, Sequence):
             return False
-        given = self._given(value, Writing(Purpose.RESULT, False))
-        if given is None or self._tag is None:
-            return given is not None
-        tag = given.get(self._tag[0])
-        return bool(getattr(tag, "value", tag) == self._tag[1])
+        given = self._given(value, _AS_RESULT)
+        if given is None:
+            return False
+        if self._tag is None:
+            return True
+        key, tag = self._tag
+        given_tag = given.get(key)
+        return bool(getattr(given_tag, "value", given_tag) == tag)  # it may be of an enum
 
-    def complete(self, value: Any) -> Any:
+    def complete(self, value: Value) -> Value:
         """See `Form`."""
         if not self.record.is_dict and isinstance(value, self.record.kind):
             return value
-        if (given := self._given(value, Writing(Purpose.RESULT, False))) is None:
+        given = self._given(value, _AS_RESULT)
+        if given is None:
             raise self._unexpected(value)
         values = dict(self._tag_values)
-        for field, form in zip(self.fields, self.parts, strict=True):
+        for field, form in self._field_forms():
             if (part := given.get(field.key, UNSET)) is not UNSET:
                 values[field.name] = at(field.key, form.complete, part)
             elif field.required:
@@ -278,25 +316,29 @@ class RecordForm(Form):
 
     # -- reading ------------------------------------------------------------------------
 
-    def read(self, value: Any, how: Reading) -> Any:
+    def read(self, value: Value, how: Reading) -> Value:
         """See `Form`."""
         if self.is_native:
             return value
         values = dict(self._tag_values)
         for field, form, part in zip(self.fields, self.parts, astuple(value), strict=True):
-            if part is not UNSET:
-                values[field.name] = part if form.is_native else at(field.key, form.read, part, how)
+            if part is UNSET:
+                continue
+            if not form.is_native:
+                part = at(field.key, form.read, part, how)
+            values[field.name] = part
         if how.is_result and self.record.has_post_init:
             return self._made_as_sent(values)
         return self._made(values)
 
-    def has_read(self, value: Any) -> bool:
+    def has_read(self, value: Value) -> bool:
         """See `Form`."""
         if self.is_native:
             return type(value) in self.classes
         return getattr(type(value), "identity", None) == (self.record, self._tag)
 
-    def _made(self, values: dict[str, Any]) -> Any:
+    def _made(self, values: dict[str, Value]) -> Value:
+        """Return an object with these fields, and with the defaults of all others."""
         fields = self.record.fields
         if len(values) < len(fields) and not self.record.is_dict:
             values = {
@@ -310,34 +352,47 @@ class RecordForm(Form):
         except AssertionError as exc:
             raise unfit_for(exc) from None
 
-    def _made_as_sent(self, values: dict[str, Any]) -> Any:
+    def _made_as_sent(self, values: dict[str, Value]) -> Value:
         """Make a result and undo what `__post_init__` changes: the server has run it already."""
         sent = {name: _snapshot(each) for name, each in values.items()}
         made = self._made(values)
-        store: Any = msgspec.structs.force_setattr if self.record.is_struct else object.__setattr__
         for field, place in places_in(self.record):
             now = getattr(made, field.name, None)
             before = sent.get(field.name, now)
+            # A `__post_init__` may replace a field by an object that no message can carry.
             is_converted = type(now) is not type(before) and type(now) not in place.classes
-            if (
-                not is_converted
-                and now is not before
-                and _COMPARISON.difference(before, now, place)
-            ):
-                store(made, field.name, before)
+            if is_converted or now is before:
+                continue
+            # An equal field stays, since it may have got attributes that its snapshot lacks.
+            if not _TO_THE_LAST_DIGIT.difference(before, now, place):
+                continue
+            if self.record.is_struct:
+                msgspec.structs.force_setattr(made, field.name, before)
+            else:
+                object.__setattr__(made, field.name, before)  # the class may be frozen
         return made
 
 
-def _snapshot(value: Any) -> Any:
+def _has_default(field: Field) -> bool:
+    if field.factory is not None:
+        return True
+    return field.default is not NODEFAULT and field.default is not UNSET
+
+
+def _snapshot(value: Value) -> Value:
+    """Return a copy that a `__post_init__` cannot change in place, if the value has one."""
     if type(value) not in SCALARS:
         with contextlib.suppress(TypeError, copy.Error):  # it holds a lock, for example
             return copy.deepcopy(value)
     return value
 
 
-def _fits(form: Form, default: Any) -> bool:
-    if default is None or not form.is_native:  # no conversion of the program runs for this
-        return default is not None or NoneType in form.classes or place_of(form.hint).is_open
+def _fits(form: Form, default: Value) -> bool:
+    """Return False if the validation of a field would refuse its own default."""
+    if default is None:
+        return NoneType in form.classes or place_of(form.hint).is_open
+    if not form.is_native:  # no conversion of the program runs for this check
+        return True
     try:
         form.complete(default)
     except REFUSALS:
@@ -345,11 +400,13 @@ def _fits(form: Form, default: Any) -> bool:
     return True
 
 
-def _stand_in_field(field: Field, has_defaults: bool) -> Any:
+def _stand_in_field(field: Field, has_defaults: bool) -> object:
+    """Return the field of a stand-in. Where it holds UNSET, `read` takes the class's default."""
     if field.required:
         return msgspec.field(name=field.key)
-    if has_defaults and field.starts_empty:
+    if has_defaults and field.factory and field.starts_empty:
         return msgspec.field(name=field.key, default_factory=field.factory)
     is_constant = type(field.default) in SCALARS or isinstance(field.default, enum.Enum)
-    default = field.default if has_defaults and is_constant else UNSET
-    return msgspec.field(name=field.key, default=default)
+    if has_defaults and is_constant:
+        return msgspec.field(name=field.key, default=field.default)
+    return msgspec.field(name=field.key, default=UNSET)

@@ -1,19 +1,18 @@
-"""Describes all classes that are sent as their fields in one way, whichever library made them."""
+"""`Record`: describes a class that is sent as its fields, whichever library has made it."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cached_property, lru_cache
 from operator import is_
 from typing import (
     Any,
     Final,
+    Literal,
     NotRequired,
     Required,
     Self,
-    Union,
     get_args,
     get_origin,
     get_type_hints,
@@ -24,14 +23,19 @@ from msgspec import NODEFAULT
 
 from libevrpc.encoding.hints import (
     UNIONS,
+    Hint,
     UnreadableHintError,
     annotations_of,
+    bare,
     hint_of,
+    origin_of,
     substituted,
     types_for,
+    union_of,
 )
 from libevrpc.encoding.typed.other_types import (
-    SCALARS,
+    FieldInfo,
+    Value,
     is_model,
     is_pydantic_class,
     pydantic_fields,
@@ -40,6 +44,18 @@ from libevrpc.encoding.typed.other_types import (
 KEPT_MAX: Final = 8192
 """Entries of each cache of facts about types."""
 KeyPath = tuple[str | int, ...]
+"""The keys and indexes that lead to a field in a map. Only an `AliasPath` has more than one."""
+Config = Mapping[str, Any]
+"""The configuration of a class of Pydantic."""
+_ANNOTATION_ERRORS = (NameError, AttributeError, TypeError, SyntaxError)
+"""What evaluating an annotation raises if it is imported only for a type checker, for example."""
+_QUALIFIERS = ("Required", "NotRequired", "ReadOnly", "Final")
+_RECORD_ATTRIBUTES = (
+    "__dataclass_fields__",
+    "__struct_config__",
+    "__attrs_attrs__",
+    "__pydantic_validator__",
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -52,24 +68,29 @@ class Field:
         read_paths: where a class of Pydantic looks for it, in order.
         is_compared: False for a dataclass's field with `compare=False`, which
             `__post_init__` may set anew.
+        is_in_init: False for a dataclass's field with `init=False`, which Pydantic does not read.
         marks: what Pydantic has taken out of its `Annotated` and its `Field(...)`.
         has_validator: a method of its model validates it.
         serializers: the marks and the methods of its model that write it.
+        is_excluded: its model never writes it.
+        has_exclusion_rule: its model writes it depending on its value, by `exclude_if`.
         is_tagged: its union has a `discriminator`.
     """
 
     name: str
     key: str
-    hint: Any
+    hint: Hint
     required: bool
-    default: Any = NODEFAULT
-    factory: Any = None
+    default: Value = NODEFAULT
+    factory: Callable[[], Value] | None = None
     read_paths: tuple[KeyPath, ...] = ()
     is_compared: bool = True
-    marks: tuple[Any, ...] = ()
+    is_in_init: bool = True
+    marks: tuple[object, ...] = ()
     has_validator: bool = False
-    serializers: tuple[Any, ...] = ()
+    serializers: tuple[object, ...] = ()
     is_excluded: bool = False
+    has_exclusion_rule: bool = False
     is_tagged: bool = False
 
     @property
@@ -78,30 +99,46 @@ class Field:
         return self.has_validator or any(each not in self.serializers for each in self.marks)
 
     @property
+    def may_stay_local(self) -> bool:
+        """Whether an argument may leave it out: it is excluded, and the receiver has a default."""
+        return self.is_excluded and not self.required
+
+    @property
+    def is_tag(self) -> bool:
+        """Whether it is a `Literal` with one value, by which a union may choose its class."""
+        origin: Hint = get_origin(bare(self.hint))
+        return origin is Literal and len(get_args(bare(self.hint))) == 1
+
+    @property
     def read_path(self) -> KeyPath:
         """Where a sender puts the field so that the class finds it."""
-        reads_key = not self.read_paths or (self.key,) in self.read_paths
-        return (self.key,) if reads_key else self.read_paths[0]
+        if self.read_paths and (self.key,) not in self.read_paths:
+            return self.read_paths[0]
+        return (self.key,)
 
     @property
     def starts_empty(self) -> bool:
         """Whether its factory makes the same value in every process: an empty container."""
         return self.factory in (list, dict, set, tuple, frozenset)
 
-    def is_default(self, value: Any) -> bool:
+    def is_default(self, value: Value) -> bool:
         """Return True if a receiver would give the field this value if it were not sent."""
         if self.starts_empty:
             return type(value) is self.factory and not value
-        if value is self.default or type(value) is not type(self.default):
-            return value is self.default
+        if value is self.default:
+            return True
+        if type(value) is not type(self.default):  # 0 equals False, but is sent otherwise
+            return False
         try:
             return bool(value == self.default)
         except ValueError:  # an array of numpy has no single answer
             return False
 
-    def make_default(self) -> Any:
+    def make_default(self) -> Value:
         """Return the value of the field if it is not sent; NODEFAULT if it has none."""
-        return self.default if self.factory is None else self.factory()
+        if self.factory is None:
+            return self.default
+        return self.factory()
 
 
 class Record:
@@ -109,6 +146,10 @@ class Record:
 
     Attributes:
         hint: the class, with its type arguments if it is generic.
+        kind: the class without type arguments.
+        fields: by the names of their attributes.
+        is_dict: its objects are dicts, since it is a TypedDict.
+        is_array: it is sent as an array, as a NamedTuple is.
         unreadable: why an annotation cannot be read, which then counts as `Any`; empty: all can.
         config: that of a class of Pydantic.
         tag: the key and the value by which a Struct differs from others in a union.
@@ -116,33 +157,41 @@ class Record:
         has_post_init: making an object runs a `__post_init__`, or validators of attrs.
     """
 
-    def __init__(self, hint: Any) -> None:
+    def __init__(self, hint: Hint) -> None:
         self.hint = hint
-        self.kind = kind = get_origin(hint) or hint
+        self.kind = kind = origin_of(hint)
         self.unreadable = ""
         self.is_pydantic = is_pydantic_class(kind)
         self.is_root_model = bool(getattr(kind, "__pydantic_root_model__", False))
         self.is_dict = _is_typed_dict(kind)
-        self.config: Any = {}
+        self.config: Config = {}
         if self.is_pydantic:
             self.config = getattr(kind, "model_config", getattr(kind, "__pydantic_config__", {}))
-        options = getattr(kind, "__struct_config__", None)
-        self.is_struct = options is not None
-        self.is_array: bool = options.array_like if options else issubclass(kind, tuple)
-        self.forbids_unknown: bool = options.forbid_unknown_fields if options else self.is_array
-        self.omits_defaults = bool(options and options.omit_defaults)
-        self.tag = (options.tag_field, options.tag) if options and options.tag_field else None
+
+        self.is_struct = hasattr(kind, "__struct_config__")
+        self.is_array = issubclass(kind, tuple)
+        self.forbids_unknown = self.is_array
+        self.omits_defaults = False
+        self.tag: tuple[str, Value] | None = None
+        if self.is_struct:
+            options = kind.__struct_config__
+            self.is_array = options.array_like
+            self.forbids_unknown = options.forbid_unknown_fields
+            self.omits_defaults = options.omit_defaults
+            if options.tag_field:
+                self.tag = (options.tag_field, options.tag)
+
         self._validated = [each for each in getattr(kind, "__attrs_attrs__", ()) if each.validator]
         self._post_init = getattr(kind, "__post_init__", getattr(kind, "__attrs_post_init__", None))
         self.has_post_init = bool(self._post_init or self._validated)
-        written = list(self._fields())
-        self.fields = {
-            each.name: dataclasses.replace(each, hint=_with_self(each.hint, hint))
-            for each in written
-        }
-        self.has_newer_hints = any(
-            each.hint is not self.fields[each.name].hint for each in written
-        ) or bool(getattr(kind, "__readonly_keys__", ()))
+
+        self.has_newer_hints = bool(getattr(kind, "__readonly_keys__", ()))
+        self.fields: dict[str, Field] = {}
+        for field in self._fields():
+            field_hint = _with_self(field.hint, hint)
+            if field_hint is not field.hint:
+                self.has_newer_hints = True
+            self.fields[field.name] = dataclasses.replace(field, hint=field_hint)
 
     @property
     def has_attributes(self) -> bool:
@@ -150,31 +199,62 @@ class Record:
         return not (self.is_pydantic or self.is_dict or self.is_struct or self.is_array)
 
     @property
-    def computed_fields(self) -> dict[str, Any]:
+    def computed_fields(self) -> dict[str, FieldInfo]:
         """Pydantic's description of each computed field, by its name."""
         if getattr(self.kind, "__pydantic_computed_fields__", None):
             return dict(self.kind.__pydantic_computed_fields__)
-        found = self.kind.__pydantic_decorators__.computed_fields if self.is_pydantic else {}
-        return {name: each.info for name, each in found.items()}
+        return {name: each.info for name, each in self._decorated("computed_fields").items()}
 
     @property
     def looks_at_input(self) -> bool:
         """Whether a validator of the whole model sees the input before its fields are read."""
-        found = self.kind.__pydantic_decorators__.model_validators if self.is_pydantic else {}
-        return any(each.info.mode != "after" for each in found.values())
+        validators = self._decorated("model_validators").values()
+        return any(each.info.mode != "after" for each in validators)
+
+    @property
+    def has_model_serializer(self) -> bool:
+        """Whether a method writes the whole model."""
+        return bool(self._decorated("model_serializers"))
+
+    def _decorated(self, group: str) -> dict[str, Any]:
+        """Return the methods that have one kind of Pydantic's decorators, by their names."""
+        if not self.is_pydantic:
+            return {}
+        return dict(getattr(self.kind.__pydantic_decorators__, group))
+
+    @cached_property
+    def written_keys(self) -> frozenset[str]:
+        """The keys under which it writes its fields."""
+        return frozenset(each.key for each in self.fields.values())
+
+    @cached_property
+    def read_keys(self) -> frozenset[object]:
+        """The keys of a map under which it looks for any of its fields."""
+        keys = set()
+        for field in self.fields.values():
+            for path in (field.read_path, *field.read_paths):
+                keys.add(path[0])
+        return frozenset(keys)
 
     @property
     def reads_its_keys(self) -> bool:
         """Whether it reads each field from the key under which it writes that field."""
         return all(each.read_path == (each.key,) for each in self.fields.values())
 
-    def omits(self, field: Field, value: Any) -> bool:
+    def tag_map(self) -> dict[str, Value]:
+        """Return a new map with what is sent before the fields: the tag of a Struct, or nothing."""
+        if self.tag is None:
+            return {}
+        key, tag = self.tag
+        return {key: tag}
+
+    def omits(self, field: Field, value: Value) -> bool:
         """Return True if a Struct with `omit_defaults` leaves this value of a field out."""
         if not self.omits_defaults or self.is_array:
             return False
         return value is field.default or (field.starts_empty and field.is_default(value))
 
-    def make(self, values: dict[str, Any]) -> Any:
+    def make(self, values: dict[str, Value]) -> Value:
         """Return an object with these fields, as msgspec builds it: without calling `__init__`."""
         kind = self.kind
         if self.is_dict:
@@ -194,6 +274,8 @@ class Record:
             self._post_init(made)
         return made
 
+    # -- the fields, as each library describes them ---------------------------------------
+
     def _fields(self) -> Iterator[Field]:
         kind = self.kind
         if self.is_pydantic:
@@ -204,40 +286,47 @@ class Record:
             return self._dict_fields()
         if dataclasses.is_dataclass(kind):
             return self._dataclass_fields()
-        return self._tuple_fields() if self.is_array else self._attrs_fields()
+        if self.is_array:
+            return self._tuple_fields()
+        return self._attrs_fields()
 
     def _pydantic_fields(self) -> Iterator[Field]:
         if is_model(self.kind) and pydantic_fields(self.kind):
             self.kind.model_rebuild(raise_errors=False)  # it may name a class defined later
-        validators = self.kind.__pydantic_decorators__.field_validators.values()
-        validated = {name for each in validators for name in each.info.fields}
-        for name, each in pydantic_fields(self.kind).items():
-            serializers = [m for m in each.metadata if type(m).__name__.endswith("Serializer")]
-            serializers += (
-                getattr(method.func, "__func__", method.func)
-                for method in self.kind.__pydantic_decorators__.field_serializers.values()
-                if not {name, "*"}.isdisjoint(method.info.fields)
-            )
-            has_constant = not each.is_required() and each.default_factory is None
+        for name, info in pydantic_fields(self.kind).items():
+            default = NODEFAULT
+            if not info.is_required() and info.default_factory is None:
+                default = info.default
+            serializers = [m for m in info.metadata if type(m).__name__.endswith("Serializer")]
+            serializers += self._methods_for(name, "field_serializers")
             yield Field(
                 name,
-                each.serialization_alias or name,
-                substituted(each.annotation, _arguments_of(self.hint)),
-                each.is_required(),
-                each.default if has_constant else NODEFAULT,
-                each.default_factory,
-                _read_paths(name, each.validation_alias, self.config),
-                marks=tuple(each.metadata),
-                has_validator=not validated.isdisjoint({name, "*"}),
+                info.serialization_alias or name,
+                substituted(info.annotation, _arguments_of(self.hint)),
+                info.is_required(),
+                default,
+                info.default_factory,
+                _read_paths(name, info.validation_alias, self.config),
+                marks=tuple(info.metadata),
+                has_validator=bool(self._methods_for(name, "field_validators")),
                 serializers=tuple(serializers),
-                is_excluded=bool(each.exclude),
-                is_tagged=each.discriminator is not None,
+                is_excluded=bool(info.exclude),
+                has_exclusion_rule=getattr(info, "exclude_if", None) is not None,
+                is_tagged=info.discriminator is not None,
             )
+
+    def _methods_for(self, name: str, group: str) -> list[object]:
+        """Return the methods with one kind of Pydantic's decorators that apply to a field."""
+        methods = []
+        for method in self._decorated(group).values():
+            if name in method.info.fields or "*" in method.info.fields:
+                methods.append(method.func)
+        return methods
 
     def _struct_fields(self) -> Iterator[Field]:
         try:
             fields = msgspec.structs.fields(self.hint)
-        except (NameError, AttributeError, TypeError, SyntaxError) as exc:
+        except _ANNOTATION_ERRORS as exc:
             self.unreadable = str(exc)
             names = zip(self.kind.__struct_fields__, self.kind.__struct_encode_fields__)  # noqa: B905
             fields = tuple(msgspec.structs.FieldInfo(name, key, Any) for name, key in names)
@@ -249,7 +338,7 @@ class Record:
     def _dict_fields(self) -> Iterator[Field]:
         for name, hint in self._hints(list(annotations_of(self.kind))).items():
             # `__required_keys__` misses the qualifiers of annotations that are written as text.
-            qualifier: Any = get_origin(hint)
+            qualifier: Hint = get_origin(hint)
             required = qualifier is not NotRequired and name in self.kind.__required_keys__
             yield Field(name, name, _unqualified(hint), required or qualifier is Required)
 
@@ -269,6 +358,7 @@ class Record:
                 default,
                 factory,
                 is_compared=each.compare,
+                is_in_init=each.init,
             )
 
     def _tuple_fields(self) -> Iterator[Field]:
@@ -287,116 +377,100 @@ class Record:
             required = each.default is NOTHING
             factory = getattr(each.default, "factory", None)
             default = NODEFAULT if required or factory else each.default
-            yield Field(
-                each.name,
-                each.name,
-                hint,
-                required,
-                default,
-                factory,
-                is_compared=each.eq,
-            )
+            yield Field(each.name, each.name, hint, required, default, factory, is_compared=each.eq)
 
-    def _hints(self, names: list[str]) -> dict[str, Any]:
+    def _hints(self, names: list[str]) -> dict[str, Hint]:
         """Return the annotations of these fields, with their type variables filled in."""
         try:
             hints = get_type_hints(self.kind, include_extras=True)
-        except (NameError, AttributeError, TypeError, SyntaxError):
+        except _ANNOTATION_ERRORS:  # the other annotations may be readable
             hints = {name: self._single_hint(name) for name in names}
         return {name: self._filled_in(name, hints.get(name, Any)) for name in names}
 
-    def _single_hint(self, name: str) -> Any:
+    def _single_hint(self, name: str) -> Hint:
         try:
             return hint_of(self.kind, name, Any)
         except UnreadableHintError as exc:
             self.unreadable = str(exc)
             return Any
 
-    def _filled_in(self, name: str, hint: Any) -> Any:
+    def _filled_in(self, name: str, hint: Hint) -> Hint:
+        """Fill in the variables of the class that declares a field, and then those of this one."""
         if self.is_dict:
             return _filled_in_dict(self.hint, name, hint)
-        owner = next((each for each in self.kind.__mro__ if name in annotations_of(each)), None)
-        inherited = substituted(hint, types_for(self.kind, owner or self.kind))
-        return substituted(inherited, _arguments_of(self.hint))
+        for owner in self.kind.__mro__:
+            if name in annotations_of(owner):
+                hint = substituted(hint, types_for(self.kind, owner))
+                break
+        return substituted(hint, _arguments_of(self.hint))
 
 
-def _filled_in_dict(owner: Any, name: str, hint: Any) -> Any:
+def _filled_in_dict(owner: Hint, name: str, hint: Hint) -> Hint:
     """Fill in the variables of a TypedDict's field. Its bases are not among `__mro__`."""
-    for base in getattr(get_origin(owner) or owner, "__orig_bases__", ()):
-        kind = get_origin(base) or base
+    for base in getattr(origin_of(owner), "__orig_bases__", ()):
+        kind = origin_of(base)
         if _is_typed_dict(kind) and name in annotations_of(kind):
             hint = _filled_in_dict(base, name, hint)
             break
     return substituted(hint, _arguments_of(owner))
 
 
-def _with_self(hint: Any, owner: Any) -> Any:
-    """Return a hint with a class in place of `Self`."""
+def _with_self(hint: Hint, owner: Hint) -> Hint:
+    """Return a hint with a class in place of `Self`; the same object if it has no `Self`."""
     if hint is Self:
         return owner
+    origin: Hint = get_origin(hint)
     arguments = tuple(_with_self(each, owner) for each in get_args(hint))
-    if all(map(is_, arguments, get_args(hint))) or get_origin(hint) is Callable:
+    if all(map(is_, arguments, get_args(hint))) or origin is Callable:
         return hint
-    origin: Any = Union if get_origin(hint) in UNIONS else get_origin(hint)
+    if origin in UNIONS:
+        return union_of(arguments)
     return origin[arguments]
 
 
-def _arguments_of(hint: Any) -> dict[Any, Any]:
+def _arguments_of(hint: Hint) -> dict[Hint, Hint]:
+    """Return the type that a generic hint gives to each variable of its class."""
     variables = getattr(get_origin(hint), "__parameters__", ())
     return dict(zip(variables, get_args(hint), strict=False))
 
 
-def _unqualified(hint: Any) -> Any:
+def _unqualified(hint: Hint) -> Hint:
     """Return the hint of a field without `Required`, `NotRequired`, `ReadOnly` and `Final`."""
-    qualifiers = ("Required", "NotRequired", "ReadOnly", "Final")
-    origin = get_origin(hint)
-    if not isinstance(origin, type) and getattr(origin, "__name__", "") in qualifiers:
+    if hint is Final:
+        return Any
+    origin: Hint = get_origin(hint)
+    # The names are compared, since typing_extensions has qualifiers of its own.
+    if not isinstance(origin, type) and getattr(origin, "__name__", "") in _QUALIFIERS:
         return _unqualified(get_args(hint)[0])
-    if hasattr(hint, "__metadata__") and _unqualified(hint.__origin__) is not hint.__origin__:
-        return origin[(_unqualified(hint.__origin__), *hint.__metadata__)]
-    return Any if hint is Final else hint
+    if hasattr(hint, "__metadata__"):  # the qualifier may be within an `Annotated`
+        inner = _unqualified(hint.__origin__)
+        if inner is not hint.__origin__:
+            return origin[(inner, *hint.__metadata__)]
+    return hint
 
 
-def _read_paths(name: str, alias: Any, config: Any) -> tuple[KeyPath, ...]:
-    """Return where Pydantic looks for a field; see "Alias" among the concepts in its manual."""
+def _read_paths(name: str, alias: Any, config: Config) -> tuple[KeyPath, ...]:
+    """Return where Pydantic looks for a field; see "Alias" among the concepts in its manual.
+
+    Args:
+        alias: a text, an `AliasPath`, an `AliasChoices` of both, or None.
+    """
     if alias is None or not config.get("validate_by_alias", True):
         return ((name,),)
-    paths = [tuple(getattr(each, "path", [each])) for each in getattr(alias, "choices", [alias])]
+    paths = []
+    for choice in getattr(alias, "choices", [alias]):
+        paths.append(tuple(getattr(choice, "path", [choice])))
     if config.get("populate_by_name") or config.get("validate_by_name"):
         paths.append((name,))
     return tuple(paths)
 
 
-def found_at(data: Any, path: KeyPath, otherwise: Any) -> Any:
-    """Return the value of a map at a key, or at the end of an `AliasPath`."""
-    try:
-        for key in path:
-            data = data[key]
-    except (LookupError, TypeError):
-        return otherwise
-    return data
-
-
-def put(data: Any, path: KeyPath, value: Any) -> None:
-    """Store a value in a map, at a key or at the end of an `AliasPath`."""
-    key = path[0]
-    if isinstance(key, int):
-        data += [None] * (max(key + 1, -key) - len(data))
-    if len(path) == 1:
-        data[key] = value
-        return
-    kind = list if isinstance(path[1], int) else dict
-    if not isinstance(data[key] if isinstance(key, int) else data.get(key), kind):
-        data[key] = kind()
-    put(data[key], path[1:], value)
-
-
-def _is_typed_dict(kind: Any) -> bool:
+def _is_typed_dict(kind: Hint) -> bool:
     """Return True for a TypedDict; `typing.is_typeddict` misses that of typing_extensions."""
     return isinstance(kind, type) and issubclass(kind, dict) and hasattr(kind, "__total__")
 
 
-def record_of(hint: Any) -> Record | None:
+def record_of(hint: Hint) -> Record | None:
     """Return the description of a class that is sent as its fields; None for any other hint."""
     try:
         return _kept_record(hint)
@@ -405,47 +479,17 @@ def record_of(hint: Any) -> Record | None:
 
 
 @lru_cache(maxsize=KEPT_MAX)
-def _kept_record(hint: Any) -> Record | None:
-    kind = get_origin(hint) or hint
+def _kept_record(hint: Hint) -> Record | None:
+    kind = origin_of(hint)
     if not isinstance(kind, type):
         return None
-    marks = (
-        "__dataclass_fields__",
-        "__struct_config__",
-        "__attrs_attrs__",
-        "__pydantic_validator__",
-    )
     is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_field_defaults")
-    is_record = is_named_tuple or _is_typed_dict(kind) or any(hasattr(kind, each) for each in marks)
-    return Record(hint) if is_record else None
+    has_fields = any(hasattr(kind, each) for each in _RECORD_ATTRIBUTES)
+    if has_fields or is_named_tuple or _is_typed_dict(kind):
+        return Record(hint)
+    return None
 
 
-def held(value: Any, name: str, otherwise: Any) -> Any:
-    """Return a field of an object, without the warning that Pydantic gives for a deprecated one."""
-    if hasattr(value, "__pydantic_fields_set__") and name in value.__dict__:
-        return value.__dict__[name]
-    return getattr(value, name, otherwise)
-
-
-def objects_in(value: Any) -> Iterator[Any]:
-    """Yield a value, and once each part of it that is no built-in scalar."""
-    left, seen = [value], {id(value)}
-    for each in left:
-        yield each
-        parts: Any = ()
-        if isinstance(each, list | tuple | set | frozenset | deque):
-            parts = each
-        elif isinstance(each, Mapping):
-            parts = [*each, *each.values()]
-        elif record := record_of(type(each)):
-            parts = [held(each, name, None) for name in record.fields]
-            parts.append(getattr(each, "model_extra", None))
-        for part in parts:
-            if type(part) not in SCALARS and id(part) not in seen:
-                seen.add(id(part))
-                left.append(part)
-
-
-def holds(value: Any, test: Callable[[Any], bool]) -> bool:
-    """Return True if one of the `objects_in` a value passes a test."""
-    return any(map(test, objects_in(value)))
+def records_among(hints: Iterable[Hint]) -> list[Record]:
+    """Return the records of those hints that have one."""
+    return [record for hint in hints if (record := record_of(hint))]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterator
 from itertools import chain
-from typing import Any
 from uuid import UUID
 
 import msgspec
@@ -14,6 +13,8 @@ from msgspec.msgpack import Ext
 from libevrpc.encoding.typed.other_types import (
     SCALARS,
     TIMES,
+    Plain,
+    Value,
     has_pydantic,
     have_whole_minutes,
     in_whole_minutes,
@@ -24,15 +25,18 @@ from libevrpc.encoding.typed.other_types import (
 from libevrpc.encoding.typed.own_types import REGISTERED, conversion_for
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
 from libevrpc.encoding.typed.records import Record, record_of
-from libevrpc.encoding.typed.writing import Purpose, Writing, Written
+from libevrpc.encoding.typed.writing import Purpose, Writing, Written, unwrapped
 
 _AS_THEY_ARE = SCALARS - TIMES
 _CONTAINERS = frozenset({dict, list, tuple})
 _ARRAYS = (list, tuple, set, frozenset)
 _LEVELS_SCANNED_MAX = 8
+"""A deeper value may contain itself, which `write_untyped` then finds out."""
+_SAFE_KEY_TYPES: tuple[set[type], ...] = (set(), {str}, {int})
+"""Keys of one of these types alone are sent as they are, and no two of them become equal."""
 
 
-def are_ready(values: list[Any]) -> bool:
+def are_ready(values: list[Value]) -> bool:
     """Return True if `write_untyped` would change nothing in these values.
 
     It looks at one level of all values at a time, which leaves most of the work to loops in C.
@@ -44,31 +48,31 @@ def are_ready(values: list[Any]) -> bool:
         if kinds <= TIMES:
             return True
         for kind in kinds - TIMES - _CONTAINERS:
-            if (
-                fields := _plain_dataclass_fields(kind)
-            ) is None or REGISTERED.keys() & kind.__mro__:
-                return False
-            if not all(vars(each).keys() == fields for each in values if type(each) is kind):
+            if not _are_plain_dataclasses(kind, values):
                 return False
             values = [vars(each) if type(each) is kind else each for each in values]
         # Each container counts once, or one that contains itself would multiply at each level.
         containers = {id(each): each for each in values if type(each) in _CONTAINERS}.values()
         maps = [each for each in containers if type(each) is dict]
-        if set(map(type, chain.from_iterable(maps))) not in (set(), {str}, {int}):
+        if set(map(type, chain.from_iterable(maps))) not in _SAFE_KEY_TYPES:
             return False
         arrays = [each for each in containers if type(each) is not dict]
         values = list(chain.from_iterable([*map(dict.values, maps), *arrays]))
     return False
 
 
-def _plain_dataclass_fields(kind: type) -> Any:
-    """Return the names of the fields of a dataclass whose objects have a `__dict__`; else None."""
+def _are_plain_dataclasses(kind: type, values: list[Value]) -> bool:
+    """Return True if the values of a class are dataclasses whose `__dict__` has just the fields."""
     record = record_of(kind)
-    is_plain = record and record.has_attributes and hasattr(kind, "__dataclass_fields__")
-    return record.fields.keys() if record and is_plain and kind.__dictoffset__ else None
+    if not (record and record.has_attributes and hasattr(kind, "__dataclass_fields__")):
+        return False
+    if not kind.__dictoffset__ or REGISTERED.keys() & kind.__mro__:
+        return False
+    names = record.fields.keys()
+    return all(vars(each).keys() == names for each in values if type(each) is kind)
 
 
-def write_untyped(value: Any, how: Writing) -> Any:
+def write_untyped(value: Value, how: Writing) -> Value:
     """Return a value in types that msgspec writes whole.
 
     Raises:
@@ -82,10 +86,15 @@ def write_untyped(value: Any, how: Writing) -> Any:
         if (kind := type(value)) not in _CONTAINERS:
             return value
     # These loops call no helper, so that each level of a value takes one of Python's frames.
-    if kind is not dict and _AS_THEY_ARE.issuperset(map(type, value)):
+    if kind is dict:
+        written = value.copy()
+        parts = value.items()
+    elif _AS_THEY_ARE.issuperset(map(type, value)):
         return value
-    written: Any = value.copy() if kind is dict else list(value)
-    for key, part in value.items() if kind is dict else enumerate(value):
+    else:
+        written = list(value)
+        parts = enumerate(value)
+    for key, part in parts:
         if type(part) not in _AS_THEY_ARE:
             try:
                 written[key] = write_untyped(part, how)
@@ -93,18 +102,18 @@ def write_untyped(value: Any, how: Writing) -> Any:
                 raise error.within(key) from None
     if kind is not dict:
         return kind(written)  # a tuple may be a key
-    if set(map(type, value)) in (set(), {str}, {int}):
+    if set(map(type, value)) in _SAFE_KEY_TYPES:
         return written
     return with_keys([write_untyped(each, how) for each in value], list(written.values()), how)
 
 
-def with_keys(keys: list[Any], values: list[Any], how: Writing) -> dict[Any, Any]:
+def with_keys(keys: list[Value], values: list[Value], how: Writing) -> dict[Value, Value]:
     """Return the dict of written keys and values.
 
     Raises:
         UnfitError: a key cannot be sent, or two are sent alike, such as 1 and "1" in JSON.
     """
-    keys = [each.plain if type(each) is Written else each for each in keys]
+    keys = list(map(unwrapped, keys))
     try:
         sent = msgspec.to_builtins(dict.fromkeys(keys), str_keys=how.is_json)
     except TypeError as exc:
@@ -114,7 +123,7 @@ def with_keys(keys: list[Any], values: list[Any], how: Writing) -> dict[Any, Any
     return dict(zip(keys, values, strict=True))
 
 
-def _outer_layer(value: Any, how: Writing) -> Any:
+def _outer_layer(value: Value, how: Writing) -> Value:
     """Return a value as a built-in container of its parts, or as one that needs no more work."""
     kind = type(value)
     if kind in TIMES:
@@ -135,20 +144,25 @@ def _outer_layer(value: Any, how: Writing) -> Any:
         from libevrpc.encoding.typed.models.adapter import write_by_class
 
         return write_by_class(value, how)
-    return _fields_of(value, record) if record else _simplest(value, how)
+    if record:
+        return _fields_of(value, record)
+    return _simplest(value, how)
 
 
-def _fields_of(value: Any, record: Record) -> Any:
+def _fields_of(value: Value, record: Record) -> Plain:
     """Return the fields of an object. msgspec would miss those that only its class holds."""
-    found = dict([record.tag] if record.tag else [])
+    found = record.tag_map()
     for each in record.fields.values():
         part = getattr(value, each.name, msgspec.UNSET)
         if part is not msgspec.UNSET and not record.omits(each, part):
             found[each.name if record.is_pydantic else each.key] = part
-    return tuple(found.values()) if record.is_array else found
+    if record.is_array:
+        return tuple(found.values())
+    return found
 
 
-def _simplest(value: Any, how: Writing) -> Any:
+def _simplest(value: Value, how: Writing) -> Value:
+    """Return an object of any other class as a built-in one."""
     try:
         return simplified(value)
     except UnfitError:

@@ -4,20 +4,32 @@ from __future__ import annotations
 
 import enum
 import json
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.msgpack import Ext
 
 from libevrpc.encoding.buffers import SHARED_BYTES_MIN, array_head
-from libevrpc.encoding.typed.other_types import ARRAY_DATA, BYTES, is_array_value, simplified
+from libevrpc.encoding.protobufs import ContentType
+from libevrpc.encoding.typed.other_types import (
+    ARRAY_DATA,
+    BYTES,
+    Plain,
+    Value,
+    is_array_value,
+    simplified,
+)
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
 from libevrpc.encoding.typed.records import record_of
 from libevrpc.net.pieces import Frame, Part, Pieces
 
+MSGPACK: Final = int(ContentType.MSGPACK)
+JSON: Final = int(ContentType.JSON)
 WRITE_ERRORS: Final = (TypeError, ValueError, OverflowError, AttributeError, msgspec.EncodeError)
 """What msgspec and json raise for a value; msgspec's ValidationError is a ValueError."""
+_Made = TypeVar("_Made")
 
 
 class Purpose(enum.IntEnum):
@@ -40,12 +52,15 @@ class Writing(NamedTuple):
     """The purpose and the format of the message that is being written.
 
     Attributes:
-        in_instance: the value lies within an object of its annotated class.
+        in_instance: the value lies within an object of its annotated class, and so has passed
+            through the validators of its annotation already.
+        keeps_bytes: a `ChoiceForm` must not write bytes as text, since the outcome becomes JSON.
     """
 
     purpose: Purpose
     is_json: bool
     in_instance: bool = False
+    keeps_bytes: bool = False
 
     @property
     def is_result(self) -> bool:
@@ -54,10 +69,15 @@ class Writing(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """What is known about the message that is being read."""
+    """What is known about the message that is being read.
+
+    Attributes:
+        in_choice: the part may be another member of a union, and so have types that JSON lacks.
+    """
 
     is_result: bool
     is_json: bool
+    in_choice: bool = False
 
 
 class Written:
@@ -65,19 +85,39 @@ class Written:
 
     __slots__ = ("plain",)
 
-    def __init__(self, plain: Any) -> None:
+    def __init__(self, plain: Plain) -> None:
         self.plain = plain
 
 
-def _other_type(value: Any, *, packed: bool = False) -> Any:
+class Validated:
+    """A part of a result that needs no further validation, but has yet to be encoded."""
+
+    __slots__ = ("value",)
+
+    def __init__(self, value: Value) -> None:
+        self.value = value
+
+
+def unwrapped(part: Value) -> Value:
+    """Return the content of a `Written` or a `Validated`, and any other value as it is."""
+    if type(part) is Written:
+        return part.plain
+    if type(part) is Validated:
+        return part.value
+    return part
+
+
+def _other_type(value: Value, *, packed: bool = False) -> Plain:
     """Return a value as one that msgspec has; its `enc_hook`."""
-    if type(value) is Written:
-        return value.plain
+    if type(value) in (Written, Validated):
+        return unwrapped(value)
     if is_array_value(value):
         from libevrpc.encoding.typed import arrays
 
         written = arrays.write(value)
-        return written | {"data": Ext(ARRAY_DATA, written["data"])} if packed else written
+        if packed:
+            written["data"] = Ext(ARRAY_DATA, written["data"])
+        return written
     return simplified(value)
 
 
@@ -90,26 +130,31 @@ _for_msgpack = partial(
 _for_json = partial(
     msgspec.to_builtins, builtin_types=(Written,), str_keys=True, enc_hook=_other_type
 )
-_for_checks = partial(msgspec.to_builtins, builtin_types=(*BYTES, Written), enc_hook=_other_type)
-_unwrapped = partial(msgspec.to_builtins, builtin_types=BYTES, enc_hook=_other_type)
+_for_validation = partial(
+    msgspec.to_builtins, builtin_types=(*BYTES, Written, Validated), enc_hook=_other_type
+)
+_for_other_encoder = partial(msgspec.to_builtins, builtin_types=BYTES, enc_hook=_other_type)
 _pack = msgspec.msgpack.Encoder(enc_hook=_other_type).encode
 _dump = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_other_type).encode
 
 
-def to_bytes(value: Any, is_json: bool) -> bytes:
+def to_bytes(value: Value, is_json: bool) -> bytes:
     """Return the message with a value that a form has written.
 
     Raises:
         UnfitError: the format lacks one of its parts, as JSON lacks NaN.
     """
-    return _located(_json_of if is_json else _msgpack_of, value)  # type: ignore[no-any-return]
+    if is_json:
+        return _located(_json_of, value)
+    return _located(_msgpack_of, value)
 
 
-def to_pieces(value: Any) -> Frame:
+def to_pieces(value: Value) -> Frame:
     """Return the msgpack of `to_bytes` in parts, which borrow the memory of its long arrays."""
     borrowed: list[memoryview] = []
 
-    def lend(part: Any) -> Any:
+    def lend(part: Value) -> Plain:
+        """Write a long array with only the header of its data, and remember that data."""
         written = _other_type(part, packed=True)
         if is_array_value(part) and part.nbytes >= SHARED_BYTES_MIN:
             borrowed.append(written["data"].data)
@@ -122,6 +167,7 @@ def to_pieces(value: Any) -> Frame:
         return to_bytes(value, False)  # which names the part
     if not borrowed:
         return packed
+    # Cut the message behind each of those headers, and put the array's memory into the gap.
     heads = [b"\xa4data" + array_head(len(each)) for each in borrowed]
     if sum(map(packed.count, set(heads))) != len(heads):  # other bytes look like one of them
         return to_bytes(value, False)
@@ -134,12 +180,17 @@ def to_pieces(value: Any) -> Frame:
     return Pieces(*parts, packed[start:])
 
 
-def to_plain(value: Any, *, keeps_written: bool = False) -> Any:
+def to_plain(value: Value) -> Plain:
     """Return a value that a form has written in the types of msgpack. Raises as `to_bytes`."""
-    return _located(_for_checks if keeps_written else _unwrapped, value)
+    return _located(_for_other_encoder, value)
 
 
-def _json_of(value: Any) -> bytes:
+def to_partly_plain(value: Value) -> Plain:
+    """Do `to_plain`, but leave each `Written` and `Validated` as it is."""
+    return _located(_for_validation, value)
+
+
+def _json_of(value: Value) -> bytes:
     plain = _for_json(value)
     # msgspec writes floats ten times as fast. Its text is used unless it may have a NaN, which has
     # become null, or a character that is to be escaped. It raises for a `Written` and a surrogate.
@@ -152,17 +203,19 @@ def _json_of(value: Any) -> bytes:
     return text
 
 
-def _msgpack_of(value: Any) -> bytes:
+def _msgpack_of(value: Value) -> bytes:
     return _pack(_for_msgpack(value))
 
 
-def _located(write: Any, value: Any) -> Any:
+def _located(write: Callable[[Value], _Made], value: Value) -> _Made:
     """Return what a library's function writes. Its errors have no path, so search for the part."""
     try:
         return write(value)
+    except UnfitError as exc:
+        error = exc
     except WRITE_ERRORS as exc:
-        error = exc if isinstance(exc, UnfitError) else unsendable(exc)
-    for key, part in _parts_of(value.plain if type(value) is Written else value):
+        error = unsendable(exc)
+    for key, part in _parts_of(unwrapped(value)):
         try:
             _located(write, part)
         except UnfitError as inner:
@@ -170,12 +223,16 @@ def _located(write: Any, value: Any) -> Any:
     raise error
 
 
-def _parts_of(value: Any) -> list[tuple[Any, Any]]:
+def _parts_of(value: Value) -> list[tuple[object, Value]]:
+    """Return each direct part of a value with its key or index."""
     if isinstance(value, dict):
         return list(value.items())
     if isinstance(value, list | tuple | set | frozenset):
         return list(enumerate(value))
-    record = record_of(type(value))
-    fields = record.fields.values() if record else ()
-    parts = ((each.key, getattr(value, each.name, msgspec.UNSET)) for each in fields)
-    return [each for each in parts if each[1] is not msgspec.UNSET]
+    parts: list[tuple[object, Value]] = []
+    if record := record_of(type(value)):
+        for field in record.fields.values():
+            part = getattr(value, field.name, msgspec.UNSET)
+            if part is not msgspec.UNSET:
+                parts.append((field.key, part))
+    return parts

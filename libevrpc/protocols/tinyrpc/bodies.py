@@ -245,7 +245,7 @@ class PlainBody:
         value = _loaded(self.data, packed=self.packed)
         if hint is None:
             return value
-        return converter_with_zeros(hint)(value)
+        return converter_with_zeros(hint, False, not self.packed)(value)
 
     @property
     def named(self) -> bool:
@@ -273,14 +273,16 @@ def _known_schema(hint: Any) -> Schema | None:
 
 
 @lru_cache(maxsize=_HINTS_KEPT_MAX)
-def converter_with_zeros(hint: Any, lenient: bool = False) -> Callable[[Any], Any]:
+def converter_with_zeros(
+    hint: Any, lenient: bool = False, from_json: bool = False
+) -> Callable[[Any], Any]:
     """Return a `converter` for which a required field that was not sent is zero, as in Go."""
 
     def zero(field: Any) -> tuple[Callable[[], Any], int] | None:
         schema = gob_schema(field)
         return None if schema is None else (schema.zero, schema.weight)
 
-    return converter(hint, lenient=lenient, zero=zero)
+    return converter(hint, lenient=lenient, zero=zero, from_json=from_json)
 
 
 def _loaded(data: bytes, *, packed: bool) -> Any:

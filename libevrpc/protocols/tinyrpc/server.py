@@ -169,7 +169,7 @@ class TinyServer(ServerEngine):
         by_name = not shape.single and call.body.named
         positional = [] if by_name else [value]
         keywords: dict[str, Any] = value if by_name else {}
-        is_json = isinstance(call.body, PlainBody) and not call.body.packed
+        is_json = _is_json(call.body)
         if shape.checked:
             from libevrpc.encoding.typed.codec import JSON, MSGPACK, encode
 
@@ -188,7 +188,7 @@ class TinyServer(ServerEngine):
         shape = entry.shape
         hint = shape and gob_schema(shape.result)
         if shape and shape.checked:
-            result = shape.checked(result, bool(hint))
+            result = shape.checked(result, bool(hint), _is_json(request.state.body))
         try:
             body = self._codec.encode_body(result, hint)
         except ProtocolError as exc:
@@ -230,3 +230,7 @@ class TinyServer(ServerEngine):
             # clients would repeat a call that was executed.
             return f"{error.code.name}: {error.text}"
         return error.text
+
+
+def _is_json(body: Body | None) -> bool:
+    return isinstance(body, PlainBody) and not body.packed

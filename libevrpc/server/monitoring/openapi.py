@@ -8,8 +8,8 @@ from urllib.parse import quote
 
 from libevrpc.call.contract import Contract, MethodContract
 from libevrpc.call.declared_errors import FIELDS_KEY, NAME_KEY
+from libevrpc.encoding.typed.client_generators import COMPONENTS
 from libevrpc.encoding.typed.definitions import own_doc
-from libevrpc.encoding.typed.generators import COMPONENTS
 from libevrpc.encoding.typed.json_schemas import schemas_of
 from libevrpc.errors import StatusCode, errno_of
 from libevrpc.protocols.http.call_mapping import status_of_error

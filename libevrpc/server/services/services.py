@@ -188,10 +188,11 @@ def object_services(
     *,
     inline: bool | Iterable[str] = False,
     methods: Iterable[str] | None = None,
+    decoded_bytes_max: int,
 ) -> list[tuple[ObjectOffer, list[MethodEntry]]]:
     """Make the entries of each typed service that an object implements, or of a plain object.
 
-    The arguments and errors are those of `RpcServer.add_object`.
+    The arguments and errors are those of `RpcServer.add_object`, and the last is a setting.
     """
     own = target if isinstance(target, type) else type(target)
     kinds = [name] if isinstance(name, type) else services_in(own)
@@ -208,8 +209,9 @@ def object_services(
     if isinstance(name, str) and (contracts[1:] or not name):
         raise UsageError(f"name = {name!r} cannot be the name of {names}")
     inlined = _inline_names(inline, [key for each in contracts for key in each.methods], names)
+    given_name = name if isinstance(name, str) else ""
     return [
-        typed_service(target, each, name if isinstance(name, str) else each.name, inlined)
+        typed_service(target, each, given_name or each.name, inlined, decoded_bytes_max)
         for each in contracts
     ]
 

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 
 def typed_service(
-    target: object, contract: Contract, name: str, inline: frozenset[str]
+    target: object, contract: Contract, name: str, inline: frozenset[str], decoded_bytes_max: int
 ) -> tuple[ObjectOffer, list[MethodEntry]]:
     """Make an entry for each method of the contract; `inline` names those on the pool thread.
 
@@ -46,7 +46,8 @@ def typed_service(
             "%s: %s lacks %s; calls fail with UNIMPLEMENTED", name, kind, ", ".join(missing)
         )
     entries = []
-    for key, method in contract.methods.items():
+    for key, declaration in contract.methods.items():
+        method = declaration.limited(decoded_bytes_max)
         function = functions[key] or partial(_unimplemented, f"{name}.{key}")
         try:
             entry = _entry(name, method, function, key in inline or is_inline(function))

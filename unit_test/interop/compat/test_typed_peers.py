@@ -1,4 +1,4 @@
-"""Peers of 0.2.0 read today's typed messages wherever they read those of their own release."""
+"""Released peers and today's read each other's typed messages wherever a release reads its own."""
 
 import json
 import os
@@ -11,45 +11,79 @@ from unit_test.support.releases import python_with, unpacked
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 PROGRAM = """
-import json, random, sys
-import libevrpc
+import contextlib, dataclasses, json, random, sys
+from datetime import timedelta
+from typing import Annotated, Any
+import libevrpc, msgpack, pydantic
+from libevrpc.encoding.conversion import converter
 from libevrpc.encoding.typed.codec import Codec
-is_old = "register_type" not in libevrpc.__all__
-if is_old:
+if "register_type" in libevrpc.__all__:
+    from libevrpc.encoding.typed.builder import check_hint
+else:
     libevrpc.register_type = lambda *given, **more: None
     from libevrpc.encoding.typed.parts import check_hint
-    todays = json.load(sys.stdin)
 from unit_test.support.models import in_dataclass, model_kind, within
+from unit_test.support.typed import Card, Link, Part, Upload
 
-written, compared = {}, 0
-for seed in range(300):
-    rng = random.Random(seed)
-    kind = model_kind(rng, 1)
-    hint, make = rng.choice([kind, within(rng, kind), in_dataclass(kind)])
-    value, content_type = make(rng), rng.choice([1, 1001])
-    for errno, method in (1003, Codec.encode), (2002, Codec.encode_checked):
-        key = f"{seed} {errno}"
-        if not is_old:
-            written[key] = method(Codec(hint, "", errno), value, content_type).hex()
-            continue
+Named = dataclasses.make_dataclass("Named", [("name", str)])
+Scan = dataclasses.make_dataclass("Scan", [("name", str), ("pages", dict[int, list[bytes]])])
+UNIONS = [
+    (Upload | Link, Upload(b"abcd", timedelta(400))),
+    (Upload | Link, Upload("\\xe9".encode())),
+    (list[Upload | Link | Card], [Link("a"), Upload(b""), Card(token="0" * 32)]),
+    (Named | Scan, Scan("a", {1: [b"a"]})),
+    (Part | bytes, b"abcd"),
+    (bytes | str, b"abcd"),
+    (str | bytes, "abcd"),
+    (Part | dict[str, Any], {"a": [1.5, None]}),
+    (Annotated[bytes | None, pydantic.Field(max_length=9)], b"abcd"),
+]
+
+def cases():
+    for seed in range(300):
+        rng = random.Random(seed)
+        kind = model_kind(rng, 1)
+        hint, make = rng.choice([kind, within(rng, kind), in_dataclass(kind)])
+        yield f"model {seed}", hint, make(rng), rng.choice([1, 1001])
+    for index, (hint, value) in enumerate(UNIONS):
+        yield f"union {index}", hint, value, 1001
+
+others, written = json.load(sys.stdin), {}
+for name, hint, value, content_type in cases():
+    for errno, write in (1003, Codec.encode), (2002, Codec.encode_checked):
+        key = f"{name} {errno}"
         try:
             check_hint(hint)
             codec = Codec(hint, "", errno)
-            before = codec.decode(method(codec, value, content_type), content_type)
+            message = write(codec, value, content_type)
+            if repr(codec.decode(message, content_type)) != repr(value):
+                continue
         except libevrpc.EvrpcError:
             continue
-        now = codec.decode(bytes.fromhex(todays[key]), content_type)
-        if repr(before) == repr(value):
-            assert repr(now) == repr(value), key
-        compared += 1
-print(json.dumps(compared if is_old else written))
+        written[key] = message.hex()
+        if key in others:
+            theirs = bytes.fromhex(others[key])
+            assert repr(codec.decode(theirs, content_type)) == repr(value), key
+            if key.startswith("union 0 2002"):  # as `result=` of a call by name reads it
+                assert converter(hint)(msgpack.unpackb(theirs)) == value
+print(json.dumps(written))
 """
 
 
-def test_requests_and_results_with_seeded_models(tmp_path):
-    printed = b""
-    for packages in ROOT, unpacked("34c4a97c", tmp_path):
-        python, variables = python_with(packages, ROOT)
-        command = [*python, "-c", PROGRAM]
-        printed = subprocess.check_output(command, input=printed, env=os.environ | variables)
-    assert json.loads(printed) > 60
+def exchanged(packages, others):
+    """Let a version read the messages of another; return those of its own that arrive unchanged."""
+    python, variables = python_with(packages, ROOT)
+    # An excluded field with a random value would differ between the processes.
+    program = "import uuid; uuid.uuid4 = lambda: uuid.UUID(int=4)\n" + PROGRAM
+    given = json.dumps(others).encode()
+    command = [*python, "-c", program]
+    return json.loads(subprocess.check_output(command, input=given, env=os.environ | variables))
+
+
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize(("release", "unions"), [("34c4a97c", 0), ("93a85fa3", 18)])
+def test_requests_and_results_in_both_directions(release, unions, tmp_path):
+    released = exchanged(unpacked(release, tmp_path), exchanged(ROOT, {}))
+    assert released.keys() <= exchanged(ROOT, released).keys()
+    assert len(released) > 30
+    assert sum(key.startswith("union") for key in released) == unions

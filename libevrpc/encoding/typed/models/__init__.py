@@ -1,1 +1,9 @@
-"""Reads and writes values with Pydantic, which is loaded only if a hint or a value needs it."""
+"""The parts of typed values that Pydantic reads and writes. Imported only where a hint needs it.
+
+`Adapter` (adapter.py) is the entrance. It passes each job on:
+
+    write an argument   arguments.py, which tries dumping.py and then fields.py
+    read an argument    schemas.py, and unset.py for the fields that were not set
+    write a result      results.py, with validation.py before the dump and subclasses.py after it
+    read a result       schemas.py
+"""

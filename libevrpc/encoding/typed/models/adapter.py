@@ -2,25 +2,38 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable
 from functools import cached_property, lru_cache
 from typing import Any
 
+import msgpack
 import msgspec
 import pydantic
-import pydantic_core
 from pydantic.json_schema import GenerateJsonSchema
 
-from libevrpc.encoding.typed.models.arguments import ArgumentWriter
+from libevrpc.encoding.hints import Hint
+from libevrpc.encoding.typed.contents import put
+from libevrpc.encoding.typed.models.arguments import write_argument
+from libevrpc.encoding.typed.models.fields import FieldWriter
 from libevrpc.encoding.typed.models.results import ResultWriter
-from libevrpc.encoding.typed.models.schemas import RELEASE, Schema, dump_scalar, schema_of, to_json
-from libevrpc.encoding.typed.models.unset import MARK, apply_marks, load_marked
-from libevrpc.encoding.typed.other_types import is_secret
-from libevrpc.encoding.typed.parts import ANYWHERE, Place, hints_in, place_of, places_in, records_in
+from libevrpc.encoding.typed.models.schemas import (
+    Schema,
+    dump_scalar,
+    quick_json,
+    schema_of,
+    to_json,
+)
+from libevrpc.encoding.typed.models.unset import MARK, Marks
+from libevrpc.encoding.typed.other_types import Plain, Value, is_secret
+from libevrpc.encoding.typed.places import ANYWHERE, Place, hints_in, place_of, places_in
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
-from libevrpc.encoding.typed.records import KEPT_MAX, put
+from libevrpc.encoding.typed.records import KEPT_MAX, Record
 from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, Written
+
+_EMPTY_BIN = b"\xc4\x00"
+"""How msgpack writes empty bytes."""
 
 
 class Adapter:
@@ -29,7 +42,7 @@ class Adapter:
     Its methods raise `UnfitError`.
     """
 
-    def __init__(self, hint: Any) -> None:
+    def __init__(self, hint: Hint) -> None:
         self._hint = hint
 
     @cached_property
@@ -54,107 +67,158 @@ class Adapter:
         outside = map(place_of, hints_in(self._hint, in_models=False))
         if any(each.classes <= {type, Callable} and not each.is_open for each in outside):
             return "a class or a function has no form in JSON"
-        if any(each["type"] == "is-instance" for each in self.schema.nodes):
+        if "is-instance" in self.schema.node_types:
             try:
-                adapter.json_schema(schema_generator=QuietSchemas)
+                adapter.json_schema(schema_generator=_SchemasOfSentFields)
             except Exception as exc:  # noqa: BLE001 - as above
                 # A type with a validator of its own may lack a schema too.
                 if "IsInstanceSchema" in str(exc):
                     return "a field has a class without a form in JSON: " + str(exc).splitlines()[0]
         return ""
 
-    def write(self, value: Any, how: Writing) -> Written:
+    def write(self, value: Value, how: Writing) -> Written:
         """Return a value in JSON's types. A result is validated."""
         if type(value) is re.Pattern and value.flags != re.compile(value.pattern).flags:
             raise unsendable("a pattern with flags; write them into it, as in (?i)")
         if how.is_result:
             return Written(self.results.write(value, how))
-        writer = ArgumentWriter(by_name=how.purpose is Purpose.BY_NAME)
-        return Written(writer.verified(value, self.schema))
+        return Written(write_argument(value, self.schema, by_name=how.purpose is Purpose.BY_NAME))
 
-    def read_message(self, message: bytes, how: Reading) -> Any:
-        """Read and validate the part of a message that holds a value."""
+    def read_message(self, message: bytes, how: Reading) -> Value:
+        """Read and validate the part of a message that holds a value.
+
+        Pydantic reads JSON, also if the message is msgpack: only there may a strict model take a
+        date as text, for example.
+        """
+        if how.is_result and not self.schema.reads_its_keys:
+            decoder = msgspec.json if how.is_json else msgspec.msgpack
+            return self.read_plain(decoder.decode(message), True)
         if not how.is_result and MARK in message:
-            data = load_marked(message, how.is_json)
-            value = self.read_plain(data, False)
-            apply_marks(data, value)
-            return value
-        if how.is_json and not (how.is_result and self._has_other_keys):
+            return self._read_marked(message, how.is_json)
+        if how.is_json:
             return self.schema.read(message)
-        data = (msgspec.json if how.is_json else msgspec.msgpack).decode(message)
-        if how.is_result and not self._has_other_keys and RELEASE >= (2, 7):
-            # This encoder takes a quarter of the time. It would turn bytes into text, but a server
-            # sends none here.
-            return self.schema.read(pydantic_core.to_json(data, inf_nan_mode="constants"))
-        return self.read_plain(data, how.is_result)
-
-    def read_plain(self, data: Any, is_result: bool) -> Any:
-        """Validate a value that was read without types."""
-        if is_result and self._has_other_keys:
-            _move_keys(data, self.schema.place)
+        if how.is_result and not how.in_choice:  # a server has sent only JSON's types here
+            return self.schema.read(quick_json(msgspec.msgpack.decode(message)))
         try:
-            text = to_json(data)
-        except TypeError as exc:
-            raise UnfitError(f"Pydantic reads only JSON's types: {exc}") from None
+            text = quick_json(_load_json_types(message))
+        except (TypeError, ValueError):
+            text = _as_json(msgspec.msgpack.decode(message))
         return self.schema.read(text)
 
-    @cached_property
-    def _has_other_keys(self) -> bool:
-        return not all(each.reads_its_keys for each in records_in(self._hint))
+    def _read_marked(self, message: bytes, is_json: bool) -> Value:
+        marks = Marks()
+        if is_json:
+            data = json.loads(message, object_pairs_hook=marks.map_of)
+            text: str | bytes = _as_json(data)
+        else:
+            try:
+                data = _load_json_types(message, object_pairs_hook=marks.map_of)
+                text = quick_json(data)
+            except (TypeError, ValueError):
+                marks = Marks()
+                data = msgpack.unpackb(
+                    message, object_pairs_hook=marks.map_of, strict_map_key=False
+                )
+                text = _as_json(data)
+        value = self.schema.read(text)
+        marks.apply(data, value)
+        return value
+
+    def read_plain(self, data: Plain, is_result: bool) -> Value:
+        """Validate a value that was read without types."""
+        if is_result and not self.schema.reads_its_keys:
+            _move_keys(data, self.schema.place)
+        return self.schema.read(_as_json(data))
 
 
 class QuietSchemas(GenerateJsonSchema):
     """Makes JSON Schemas without warnings about what they leave out."""
 
-    def emit_warning(self, kind: Any, detail: str) -> None:
+    def emit_warning(self, kind: object, detail: str) -> None:
         """Ignore a warning."""
 
 
-def _move_keys(data: Any, place: Place) -> None:
+class _SchemasOfSentFields(QuietSchemas):
+    """Skips the fields that may stay with the caller, and so may have any class."""
+
+    def field_is_present(self, field: Any) -> bool:
+        has_default = field.get("schema", {}).get("type") == "default"
+        return not (has_default and field.get("serialization_exclude"))
+
+
+def _move_keys(data: Plain, place: Place) -> None:
     """Move each field from where its model writes it to where the model reads it.
 
     With an alias for one direction only, the field would otherwise silently take its default.
     """
     if not isinstance(data, dict | list):
         return
-    records = place.records_for_data(data if isinstance(data, dict) else {})
-    for root in (each for each in records if each.is_root_model):
-        _move_keys(data, places_in(root)[0][1])
-    objects = [each for each in records if not (each.is_root_model or each.is_array)]
-    if isinstance(data, list) or not objects:
-        for key, each in data.items() if isinstance(data, dict) else enumerate(data):
-            _move_keys(each, place.at(key, isinstance(data, dict)))
-        return
-    record = min(objects, key=lambda each: len(data.keys() ^ {f.key for f in each.fields.values()}))
-    sent = [(each, inner) for each, inner in places_in(record) if each.key in data]
-    parts = [data.pop(field.key) for field, _ in sent]
-    for (field, inner), part in zip(sent, parts, strict=True):
-        _move_keys(part, inner)
+    objects = []
+    for record in place.records_for_data(data if isinstance(data, dict) else {}):
+        if record.is_root_model:
+            [(_, root)] = places_in(record)
+            _move_keys(data, root)
+        elif not record.is_array:
+            objects.append(record)
+    if isinstance(data, list):
+        for index, item in enumerate(data):
+            _move_keys(item, place.item(index))
+    elif objects:
+        _move_fields(data, min(objects, key=lambda each: len(data.keys() ^ each.written_keys)))
+    else:
+        for key, entry in data.items():
+            _move_keys(entry, place.entry(key))
+
+
+def _move_fields(data: dict[Plain, Plain], record: Record) -> None:
+    # All are taken out first, since one field may be read where another is written.
+    taken = []
+    for field, place in places_in(record):
+        if field.key in data:
+            taken.append((field, place, data.pop(field.key)))
+    for field, place, part in taken:
+        _move_keys(part, place)
         put(data, field.read_path, part)
 
 
-def adapter_of(hint: Any) -> Adapter:
+def _load_json_types(message: bytes, **options: Any) -> Plain:
+    """Read msgpack for `quick_json`; raise ValueError if it may have a type that JSON lacks."""
+    if _EMPTY_BIN in message:  # the limit below lets it pass
+        raise ValueError("it may have empty bytes")
+    return msgpack.unpackb(message, max_bin_len=0, max_ext_len=0, **options)
+
+
+def _as_json(data: Plain) -> str:
+    try:
+        return to_json(data)
+    except TypeError as exc:
+        raise UnfitError(f"Pydantic reads only JSON's types: {exc}") from None
+
+
+def adapter_of(hint: Hint) -> Adapter:
     """Return the adapter of a hint. Only those of classes are kept, as by `schema_of`."""
-    return _kept_adapter(hint) if isinstance(hint, type) else Adapter(hint)
+    if isinstance(hint, type):
+        return _kept_adapter(hint)
+    return Adapter(hint)
 
 
 _kept_adapter = lru_cache(maxsize=KEPT_MAX)(Adapter)
 
 
-def write_by_class(value: Any, how: Writing) -> Written:
+def write_by_class(value: Value, how: Writing) -> Written:
     """Return an instance of one of Pydantic's classes in JSON's types, where no hint names it."""
     adapter = adapter_of(type(value))
     if how.is_result:
         return Written(adapter.results.write_unchecked(value, how))
     if how.purpose is Purpose.BY_NAME:
         return adapter.write(value, how)
-    return Written(ArgumentWriter().write(value, ANYWHERE))
+    return Written(FieldWriter().write(value, ANYWHERE))
 
 
-def write_scalar(value: Any, how: Writing) -> Written | None:
+def write_scalar(value: Value, how: Writing) -> Written | None:
     """Return a secret, a URL or the like in JSON's types; None if Pydantic does not know it."""
     if is_secret(value) and not how.is_result:
-        return Written(ArgumentWriter().write(value, ANYWHERE))
+        return Written(FieldWriter().write(value, ANYWHERE))
     try:
         return Written(dump_scalar(value))
     except (TypeError, ValueError):

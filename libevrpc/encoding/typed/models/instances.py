@@ -5,29 +5,55 @@ It reads one field of all objects of a class at a time, which leaves most of the
 
 from __future__ import annotations
 
+import enum
+from collections.abc import Callable
 from datetime import datetime
 from functools import lru_cache
 from itertools import chain
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from types import NoneType
 from typing import Any
 
 from libevrpc.encoding.typed.other_types import (
     SCALARS,
     TIMES,
+    Value,
     have_whole_minutes,
     is_model,
     pydantic_fields,
 )
-from libevrpc.encoding.typed.parts import Place, hints_in, places_in
-from libevrpc.encoding.typed.records import KEPT_MAX, Record
+from libevrpc.encoding.typed.places import Place, hints_in, places_in
+from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record
 
 _UNREMARKABLE = SCALARS - TIMES
+_ARRAYS = (list, tuple, set, frozenset)
 _PLACES_UNGUARDED_MAX = 3
 """After so many places, each object is visited only once: objects may refer to each other."""
+_fields_of = attrgetter("__dict__")
+_fields_set_of = attrgetter("__pydantic_fields_set__")
+_FieldMap = dict[str, Value]
+Subclasses = set[tuple[type, Record]]
+"""Each subclass that stands for an annotated class, with the record of the latter."""
 
 
-def load_fields(model: Any) -> bool:
+class Faults(enum.IntEnum):
+    """What counts as a fault. Each member includes the faults of those before it.
+
+    Attributes:
+        OF_ANY_DUMP: a missing field, None in place of a value, a UTC offset with seconds, and two
+            keys that are written alike.
+        OF_COMPARED_DUMP: for an argument that is then read back. An object that is not exactly of
+            its annotated class, an iterator, and an excluded field that is set.
+        OF_UNREAD_DUMP: for an argument that is sent at once. A field that was not set, but that the
+            receiver would fill otherwise.
+    """
+
+    OF_ANY_DUMP = enum.auto()
+    OF_COMPARED_DUMP = enum.auto()
+    OF_UNREAD_DUMP = enum.auto()
+
+
+def load_fields(model: Value) -> bool:
     """Read the fields that a model lacks, so that an ORM loads them; return True if it has all.
 
     A row of SQLModel lacks all its fields after a commit, and would be written as `{}`.
@@ -38,110 +64,147 @@ def load_fields(model: Any) -> bool:
     return bool(names <= vars(model).keys())
 
 
-def has_alike_keys(value: dict[Any, Any]) -> bool:
-    """Return True if Pydantic may write two keys as the same text, as it does 1 and "1"."""
-    texts = (str(key).lower() if type(key) is bool else getattr(key, "value", key) for key in value)
-    return len(set(map(str, texts))) < len(value)
-
-
-def is_complete(
-    value: Any, place: Place, *, as_argument: bool = False, subclasses: set[Any] | None = None
+def has_faults(
+    value: Value,
+    place: Place,
+    faults: Faults = Faults.OF_ANY_DUMP,
+    subclasses: Subclasses | None = None,
 ) -> bool:
-    """Return False if a value has a fault that the serializer would not notice.
-
-    These are a missing field, None in place of a value, a UTC offset with seconds, and two keys
-    that are written alike.
+    """Return True if a value has a fault that the serializer would not notice.
 
     Args:
-        as_argument: also for an object that is not exactly of its annotated class, and for a field
-            that was not set but that the receiver would fill otherwise.
-        subclasses: gets each subclass that stands for an annotated class, with the latter's record.
+        subclasses: gets those that are found.
     """
-    left, seen = [([value], place)], set[int]()
+    is_argument = faults is not Faults.OF_ANY_DUMP
+    left = [([value], place)]
+    seen: set[int] = set()
     for values, place in left:
         kinds = set(map(type, values))
         for kind in kinds - _UNREMARKABLE:
-            alike: Any = values if len(kinds) == 1 else [v for v in values if type(v) is kind]
+            alike = values
+            if len(kinds) > 1:
+                alike = [each for each in values if type(each) is kind]
             if kind in TIMES:
                 if not have_whole_minutes(alike):
-                    return False
+                    return True
                 continue
+            if is_argument and kind not in place.classes and not _is_untyped_json(kind, place):
+                return True
             if len(left) > _PLACES_UNGUARDED_MAX:
-                alike = list({id(each): each for each in alike if id(each) not in seen}.values())
-                seen.update(map(id, alike))
-            is_declared = kind in place.classes or (place.is_open and kind in (dict, list))
-            if as_argument and not is_declared:
-                return False
+                alike = _unseen(alike, seen)
             if issubclass(kind, dict):
-                if len(set(map(type, chain.from_iterable(alike)))) > 1 and any(
-                    map(has_alike_keys, alike)
-                ):
-                    return False
+                if _have_alike_keys(alike):
+                    return True
                 left.append((list(chain.from_iterable(map(dict.values, alike))), place.entries))
-            elif issubclass(kind, list | tuple | set | frozenset):
+            elif issubclass(kind, _ARRAYS):
                 left.append((list(chain.from_iterable(alike)), place.items))
             elif (record := place.record_for(kind)) is None:
-                for each in alike if is_model(kind) else ():
-                    load_fields(each)
+                if is_model(kind):  # it is under `Any`, and is sent as it writes itself
+                    for each in alike:
+                        load_fields(each)
             elif checks := _checks_of(record):
                 if subclasses is not None and kind is not record.kind:
                     subclasses.add((kind, record))
-                if not checks.have_values(alike) or (
-                    as_argument and not checks.have_defaults(alike)
-                ):
-                    return False
-                left += ((list(map(get, map(vars, alike))), inner) for get, inner in checks.inner)
+                maps = list(map(_fields_of, alike))
+                if checks.find_fault(alike, maps, faults):
+                    return True
+                for get, inner in checks.inner:
+                    left.append((list(map(get, maps)), inner))
             else:
-                left += (
-                    ([getattr(each, field.name, None) for each in alike], inner)
-                    for field, inner in places_in(record)
-                )
-    return True
+                for field, inner in places_in(record):
+                    left.append(([getattr(each, field.name, None) for each in alike], inner))
+    return False
+
+
+def _is_untyped_json(kind: type, place: Place) -> bool:
+    return place.is_open and kind in (dict, list)
+
+
+def _unseen(values: list[Value], seen: set[int]) -> list[Value]:
+    """Return each object once whose id is not in `seen`, and add the ids."""
+    by_id = {id(each): each for each in values if id(each) not in seen}
+    seen.update(by_id)
+    return list(by_id.values())
+
+
+def _have_alike_keys(maps: list[dict[Value, Value]]) -> bool:
+    """Return True if Pydantic may write two keys of a dict alike, as it does 1 and "1"."""
+    if len(set(map(type, chain.from_iterable(maps)))) < 2:
+        return False
+    return any(len(set(map(_key_text, each))) < len(each) for each in maps)
+
+
+def _key_text(key: object) -> str:
+    if type(key) is bool:
+        return str(key).lower()
+    return str(getattr(key, "value", key))  # it may be of an enum
 
 
 class _Checks:
     """The checks of the objects of one model.
 
     Attributes:
-        inner: a getter and the place of each field that may hold models, times or dicts.
+        inner: a getter and the place of each field that may hold further faults.
     """
 
     def __init__(self, record: Record) -> None:
-        self._names = frozenset(record.fields)
         self._fields = record.fields
-        names = [
-            field.name
-            for field, place in places_in(record)
-            if not (place.is_open or NoneType in place.classes or field.default is None)
-        ]
-        # With a single name, `itemgetter` would return no tuple.
-        self._never_none = itemgetter(names[0], *names) if names else lambda fields: ()
-        self.inner = [
-            (itemgetter(field.name), place)
-            for field, place in places_in(record)
-            if any(
-                is_model(each) or each in (datetime, Any, object, dict)
-                for each in hints_in(field.hint)
-            )
-            or (place.items.is_open and bool(place.items.members))
-        ]
+        self._names = frozenset(record.fields)
+        self._excluded: set[str] = set()
+        self.inner: list[tuple[Callable[[_FieldMap], Value], Place]] = []
+        self._collections: list[Callable[[_FieldMap], Value]] = []
+        never_none = []
+        for field, place in places_in(record):
+            if not (place.is_open or NoneType in place.classes or field.default is None):
+                never_none.append(field.name)
+            if field.is_excluded or field.has_exclusion_rule:
+                self._excluded.add(field.name)
+            if _may_hold_faults(field, place):
+                self.inner.append((itemgetter(field.name), place))
+            elif place.items.members:
+                self._collections.append(itemgetter(field.name))
+        self._never_none: Callable[[_FieldMap], tuple[Value, ...]] = lambda fields: ()
+        if never_none:  # with a single name, `itemgetter` would return no tuple
+            self._never_none = itemgetter(never_none[0], *never_none)
 
-    def have_values(self, models: list[Any]) -> bool:
-        """Return True if no field is missing, and None is only where it is allowed."""
-        maps = list(map(vars, models))
+    def find_fault(self, models: list[Value], maps: list[_FieldMap], faults: Faults) -> bool:
+        """Return True if a model has a fault in its own fields; `maps` has each `__dict__`."""
         if not (all(map(self._names.issubset, maps)) or all(map(load_fields, models))):
+            return True
+        kinds = set(map(type, chain.from_iterable(map(self._never_none, maps))))
+        if NoneType in kinds:
+            return True
+        if faults is Faults.OF_ANY_DUMP:
             return False
-        return NoneType not in set(map(type, chain.from_iterable(map(self._never_none, maps))))
+        # A failed dump would have used up an iterator that was assigned in place of a list.
+        for get in self._collections:
+            for kind in set(map(type, map(get, maps))):
+                if hasattr(kind, "__next__"):
+                    return True
+        if self._excluded and not all(map(self._excluded.isdisjoint, map(_fields_set_of, models))):
+            return True
+        return faults is Faults.OF_UNREAD_DUMP and not self._have_defaults(models)
 
-    def have_defaults(self, models: list[Any]) -> bool:
+    def _have_defaults(self, models: list[Value]) -> bool:
         """Return True if each field is set, or has the value that a receiver would give it."""
         for model in models:
             for name in self._names - model.__pydantic_fields_set__:
-                if not self._fields[name].is_default(vars(model)[name]):
+                if not self._fields[name].is_default(model.__dict__[name]):
                     return False
         return True
 
 
+def _may_hold_faults(field: Field, place: Place) -> bool:
+    """Return True if a field may hold models, times or dicts."""
+    if place.items.is_open and place.items.members:  # a list without a type argument
+        return True
+    return any(
+        is_model(each) or each in (datetime, Any, object, dict) for each in hints_in(field.hint)
+    )
+
+
 @lru_cache(maxsize=KEPT_MAX)
 def _checks_of(record: Record) -> _Checks | None:
-    return _Checks(record) if is_model(record.kind) else None
+    if is_model(record.kind):
+        return _Checks(record)
+    return None

@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cached_property, lru_cache
 from typing import Any, Final
 
 import pydantic
+import pydantic_core
 from pydantic_core import SchemaSerializer, SchemaValidator, core_schema, to_jsonable_python
 
-from libevrpc.encoding.typed.parts import hints_in, place_of, records_in
+from libevrpc.encoding.hints import Hint
+from libevrpc.encoding.typed.other_types import Plain, Value
+from libevrpc.encoding.typed.places import hints_in, place_of, records_in
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
-from libevrpc.encoding.typed.records import KEPT_MAX, record_of
+from libevrpc.encoding.typed.records import KEPT_MAX, record_of, records_among
+
+Node = dict[str, Any]
+"""One part of a core schema, by which Pydantic describes a type to its compiled code."""
 
 RELEASE: Final = tuple(map(int, pydantic.VERSION.split(".")[:2]))
 """Pydantic is the program's dependency, not ours, so it may be any release from 2.0 on."""
 _BY_NAME: dict[str, Any] = {"by_name": True} if RELEASE >= (2, 11) else {}
 _WRONG_TYPE = ("Pydantic serializer warnings", "Unable to serialize unknown type")
+"""The texts with which its serializer reports a value of another type; they have no class."""
 _ERRORS_READ_MAX = 1000
 """Pydantic makes a dict of each of its errors if the first one is asked for."""
 _PLAIN_NODES = {
@@ -35,12 +42,20 @@ _HARMLESS_OPTIONS = {
 }
 """These three list names of `pydantic_core.core_schema`."""
 _NO_SCHEMAS = ("metadata", "default")
+"""The keys of a node that hold the program's own values, which may look like nodes."""
 BINARY_BYTES = (
     "Pydantic writes bytes as UTF-8 text; for binary data, give the model ser_json_bytes='base64'"
     " and val_json_bytes='base64'"
 )
 to_json = json.JSONEncoder(check_circular=False, separators=(",", ":")).encode
 """Keeps NaN and infinity, and refuses bytes. msgspec's and Pydantic's encoders change them."""
+
+
+def quick_json(data: Plain) -> str | bytes:
+    """Do `to_json` in a quarter of the time. It would turn bytes into text, so pass it none."""
+    if RELEASE < (2, 7):  # it would turn infinity into null
+        return to_json(data)
+    return pydantic_core.to_json(data, inf_nan_mode="constants")
 
 
 class InvalidError(UnfitError):
@@ -52,13 +67,15 @@ class InvalidError(UnfitError):
 
     def __init__(self, error: pydantic.ValidationError) -> None:
         count = error.error_count()
-        self.errors: list[Any] = []
+        self.errors: list[pydantic_core.ErrorDetails] = []
         if count > _ERRORS_READ_MAX:
             super().__init__(f"{count} values in it are wrong or missing")
             return
         self.errors = error.errors(include_url=False, include_context=False, include_input=False)
-        more = f" (and {count - 1} more)" if count > 1 else ""
-        super().__init__(self.errors[0]["msg"] + more)
+        problem = self.errors[0]["msg"]
+        if count > 1:
+            problem += f" (and {count - 1} more)"
+        super().__init__(problem)
         self.within(*self.errors[0]["loc"])
 
 
@@ -73,21 +90,21 @@ class Schema:
         Exception: Pydantic does not know the hint; its errors have no common base.
     """
 
-    def __init__(self, hint: Any) -> None:
+    def __init__(self, hint: Hint) -> None:
         self.hint = hint
         self.place = place_of(hint)
         self.adapter: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(hint)
         if RELEASE >= (2, 10):
             self.adapter.rebuild()  # a model may defer its schema
 
-    def read(self, text: str | bytes) -> Any:
+    def read(self, text: str | bytes) -> Value:
         """Validate by the rules for JSON: a strict model takes a date as text only there."""
         try:
             return self.adapter.validate_json(text)
         except pydantic.ValidationError as exc:
             raise InvalidError(exc) from None
 
-    def validate(self, value: Any) -> Any:
+    def validate(self, value: Value) -> Value:
         """Validate a Python object, such as a row of an ORM, whose attributes have no aliases."""
         try:
             return self._validator.validate_python(value, from_attributes=True, **_BY_NAME)
@@ -97,12 +114,12 @@ class Schema:
                 error.problem += "; it is None"
         raise error
 
-    def dump(self, value: Any, **options: Any) -> Any:
+    def dump(self, value: Value, **options: Any) -> Plain:
         """Return a value in JSON's types, by default in the form that `read` is meant to read."""
         options = {"round_trip": True, "warnings": False} | options
         return self._serializer.to_python(value, mode="json", by_alias=True, **options)
 
-    def dump_strictly(self, value: Any, **options: Any) -> Any:
+    def dump_strictly(self, value: Value, **options: Any) -> Plain:
         """Do `dump`, but raise WrongTypeError if a part may lack the type of its field."""
         if RELEASE < (2, 7):  # it can only warn
             raise WrongTypeError
@@ -114,26 +131,34 @@ class Schema:
             raise
 
     @cached_property
-    def nodes(self) -> list[dict[str, Any]]:
+    def nodes(self) -> list[Node]:
         """All parts of Pydantic's core schema."""
         return list(_nodes_in(self.adapter.core_schema))
 
     @cached_property
     def is_reversible(self) -> bool:
         """Whether `read` certainly undoes `dump`, since no code of the program takes part."""
-        are_plain = (
-            each["type"] in _PLAIN_NODES
-            and not any(map(each.get, _CHANGING_KEYS))
-            and each.get("config", {}).keys() <= _HARMLESS_OPTIONS
-            and each.get("config", {}).get("extra_fields_behavior") != "allow"
-            for each in self.nodes
-        )
-        return all(are_plain) and all(each.reads_its_keys for each in records_in(self.hint))
+        return all(map(_is_plain, self.nodes)) and self.reads_its_keys
+
+    @cached_property
+    def reads_its_keys(self) -> bool:
+        """Whether each of its classes reads its fields from the keys under which it writes them."""
+        return all(each.reads_its_keys for each in records_in(self.hint))
+
+    @cached_property
+    def node_types(self) -> frozenset[str]:
+        """The kinds of its nodes, such as "any" or "function-after"."""
+        return frozenset(each["type"] for each in self.nodes)
+
+    @property
+    def is_read_once(self) -> bool:
+        """Whether a value may hold an iterator, which a dump uses up."""
+        return "generator" in self.node_types
 
     @cached_property
     def may_hold_secrets(self) -> bool:
         """Whether a valid value may have a part that is written as asterisks."""
-        return not self.is_reversible or any(each["type"] == "any" for each in self.nodes)
+        return not self.is_reversible or "any" in self.node_types
 
     @cached_property
     def is_ambiguous(self) -> bool:
@@ -157,19 +182,30 @@ class Schema:
         # Values under `Any` follow the outermost configuration, which a list of models lacks. Its
         # default would turn infinity into None.
         config: Any = {"ser_json_inf_nan": "constants"}
-        for record in filter(None, map(record_of, hints_in(self.hint, in_records=False))):
+        for record in records_among(hints_in(self.hint, in_records=False)):
             config |= {k: v for k, v in record.config.items() if k.startswith("ser_json_")}
         return SchemaSerializer(self.adapter.core_schema, config)
 
 
-def _class_validated_by(node: dict[str, Any]) -> Any:
+def _is_plain(node: Node) -> bool:
+    """Return True if a node is known to read exactly what it writes. An unknown one is not."""
+    if node["type"] not in _PLAIN_NODES or any(map(node.get, _CHANGING_KEYS)):
+        return False
+    config: Node = node.get("config", {})
+    return config.keys() <= _HARMLESS_OPTIONS and config.get("extra_fields_behavior") != "allow"
+
+
+def _class_validated_by(node: Node) -> type | None:
     """Return the class of which a node is the outermost `model_validator`; else None."""
     inner = node
     while inner.get("type") in ("function-after", "function-wrap"):
         inner = inner["schema"]
-    is_outermost = inner is not node and "ref" in node and inner["type"] in ("model", "dataclass")
-    is_trusted = inner.get("config", {}).get("revalidate_instances", "never") == "never"
-    return inner["cls"] if is_outermost and is_trusted else None
+    if inner is node or "ref" not in node or inner["type"] not in ("model", "dataclass"):
+        return None
+    if inner.get("config", {}).get("revalidate_instances", "never") != "never":
+        return None
+    kind: type = inner["cls"]
+    return kind
 
 
 def _passing_instances(schema: Any) -> Any:
@@ -179,21 +215,25 @@ def _passing_instances(schema: Any) -> Any:
     if type(schema) is not dict:
         return schema
     is_node = isinstance(schema.get("type"), str)
-    made: Any = {
-        key: each if is_node and key in _NO_SCHEMAS else _passing_instances(each)
-        for key, each in schema.items()
-    }
+    made: Any = dict(schema)
+    for key, part in schema.items():
+        if not (is_node and key in _NO_SCHEMAS):
+            made[key] = _passing_instances(part)
     if not (is_node and (kind := _class_validated_by(schema))):
         return made
-    return core_schema.no_info_wrap_validator_function(
-        lambda value, validate: value if isinstance(value, kind) else validate(value),
-        made,
-        ref=made.pop("ref"),
-    )
+
+    def validate_unless_instance(value: Value, validate: Callable[[Value], Value]) -> Value:
+        if isinstance(value, kind):
+            return value
+        return validate(value)
+
+    ref = made.pop("ref")  # other nodes must refer to the wrapper now
+    return core_schema.no_info_wrap_validator_function(validate_unless_instance, made, ref=ref)
 
 
-def _nodes_in(schema: Any) -> Iterator[dict[str, Any]]:
-    left, seen = [schema], set()
+def _nodes_in(schema: object) -> Iterator[Node]:
+    left = [schema]
+    seen = set()
     for each in left:
         if not isinstance(each, dict | list | tuple) or id(each) in seen:
             continue
@@ -201,26 +241,32 @@ def _nodes_in(schema: Any) -> Iterator[dict[str, Any]]:
         if isinstance(each, dict) and isinstance(each.get("type"), str):
             yield each
             left += (part for key, part in each.items() if key not in _NO_SCHEMAS)
+        elif isinstance(each, dict):  # such as the fields of a model, by their names
+            left += each.values()
         else:
-            left += each.values() if isinstance(each, dict) else each
+            left += each
 
 
-def schema_of(hint: Any) -> Schema:
+def schema_of(hint: Hint) -> Schema:
     """Return the schema of a hint. Only those of classes are kept: `A | B` equals `B | A`."""
-    return _kept_schema(hint) if isinstance(hint, type) else Schema(hint)
+    if isinstance(hint, type):
+        return _kept_schema(hint)
+    return Schema(hint)
 
 
 _kept_schema = lru_cache(maxsize=KEPT_MAX)(Schema)
 
 
-def failed_field(value: Any, error: Exception) -> UnfitError:
+def failed_field(value: Value, error: Exception) -> UnfitError:
     """Return an error of Pydantic's serializer with its path, which Pydantic does not report."""
-    is_binary = isinstance(error, UnicodeDecodeError)
-    found = unsendable(BINARY_BYTES if is_binary else error)
-    return found if "Circular reference" in str(error) else found.within(*_failing_path(value))
+    if "Circular reference" in str(error):  # the search for the path would not end
+        return unsendable(error)
+    reason = BINARY_BYTES if isinstance(error, UnicodeDecodeError) else error
+    return unsendable(reason).within(*_failing_path(value))
 
 
-def _failing_path(value: Any) -> list[Any]:
+def _failing_path(value: Value) -> list[object]:
+    """Return the path to the first field that cannot be dumped, by dumping each field alone."""
     if (record := record_of(type(value))) and record.is_pydantic:
         for name in (*record.fields, *record.computed_fields):
             try:
@@ -234,7 +280,7 @@ def _failing_path(value: Any) -> list[Any]:
     return []
 
 
-def dump_scalar(value: Any, bytes_mode: Any = "utf8") -> Any:
+def dump_scalar(value: Value, bytes_mode: Any = "utf8") -> Plain:
     """Return a value such as a date or a URL in JSON's types; raise ValueError if it is unknown."""
     try:
         return to_jsonable_python(value, bytes_mode=bytes_mode)

@@ -6,24 +6,16 @@ one of the fields. And it writes what a serializer returns by its own class, wit
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import Any
 
 from libevrpc import compat
+from libevrpc.encoding.typed.contents import COLLECTIONS, held, objects_in
 from libevrpc.encoding.typed.models.schemas import dump_scalar, schema_of
-from libevrpc.encoding.typed.other_types import is_model, pydantic_fields
-from libevrpc.encoding.typed.parts import Place, hints_in, place_of, places_in
+from libevrpc.encoding.typed.other_types import Plain, Value, is_model
+from libevrpc.encoding.typed.places import Place, hints_in, place_of, places_in
 from libevrpc.encoding.typed.problems import UnfitError, at
-from libevrpc.encoding.typed.records import (
-    KEPT_MAX,
-    Field,
-    Record,
-    held,
-    objects_in,
-    record_of,
-)
+from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of, records_among
 
 
 def sends_subclasses(declared: Record) -> bool:
@@ -40,22 +32,18 @@ def needs_narrowing(kind: type, declared: Record) -> bool:
 def _overridden(kind: type, declared: Record) -> list[tuple[Field, Field]]:
     """Return the declared fields that a subclass writes otherwise, each with its own field."""
     own = record_of(kind) or declared
-    pairs = ((each, own.fields[name]) for name, each in declared.fields.items())
-    return [
-        (field, other)
-        for field, other in pairs
-        if other.is_excluded > field.is_excluded
-        or (other.serializers and not field.serializers)
-        or (_model_serializers(own) and not _model_serializers(declared) and not field.serializers)
-        or getattr(pydantic_fields(kind)[other.name], "exclude_if", None)
-    ]
+    adds_model_serializer = own.has_model_serializer and not declared.has_model_serializer
+    pairs = []
+    for name, field in declared.fields.items():
+        other = own.fields[name]
+        may_exclude = other.has_exclusion_rule or (other.is_excluded and not field.is_excluded)
+        may_mask = not field.serializers and (bool(other.serializers) or adds_model_serializer)
+        if may_exclude or may_mask:
+            pairs.append((field, other))
+    return pairs
 
 
-def _model_serializers(record: Record) -> Any:
-    return record.is_pydantic and record.kind.__pydantic_decorators__.model_serializers
-
-
-def check_withheld(value: Any, field: Field) -> None:
+def check_withheld(value: Value, field: Field) -> None:
     """Raise UnfitError if a field that an object excludes would seem to have another value."""
     is_blank = field.starts_empty or field.default in (None, "", b"", [], {}, ())
     if not (is_blank or field.is_default(held(value, field.name, None))):
@@ -63,19 +51,23 @@ def check_withheld(value: Any, field: Field) -> None:
         raise UnfitError(text).within(field.key)
 
 
-def outermost_in(value: Any) -> set[int]:
+def outermost_in(value: Value) -> set[int]:
     """Return the ids of the objects in a result that lie within no other object."""
-    left, seen = [value], {id(value)}
+    left = [value]
+    seen = {id(value)}
     for each in left:
-        if isinstance(each, Mapping | list | tuple | set | frozenset | deque):
-            parts = each.values() if isinstance(each, Mapping) else each
-            new = {id(part): part for part in parts if id(part) not in seen}
-            seen.update(new)
-            left += new.values()
+        if isinstance(each, Mapping):
+            each = each.values()
+        elif not isinstance(each, COLLECTIONS):
+            continue
+        for part in each:
+            if id(part) not in seen:
+                seen.add(id(part))
+                left.append(part)
     return seen
 
 
-def narrow(value: Any, data: Any, place: Place, outermost: set[int]) -> None:
+def narrow(value: Value, data: Plain, place: Place, outermost: set[int]) -> None:
     """Correct the JSON of a value in place. Raises as `check_withheld`.
 
     Only the `outermost` objects hold fields back. A model decides how its own fields are written.
@@ -86,45 +78,59 @@ def narrow(value: Any, data: Any, place: Place, outermost: set[int]) -> None:
     if any(type(each).__name__.endswith("Serializer") for each in place.marks):
         _remove_own_fields(value, data, place)
     elif record and record.is_root_model:
-        narrow(value.root, data, places_in(record)[0][1], outermost)
+        [(_, root)] = places_in(record)
+        narrow(value.root, data, root, outermost)
     elif record and isinstance(data, dict):
         _narrow_object(value, data, record, outermost)
     elif isinstance(value, Mapping) and isinstance(data, dict):
         for (key, each), written in zip(value.items(), data.values(), strict=False):
-            at(key, narrow, each, written, place.at(key, True), outermost)
+            at(key, narrow, each, written, place.entry(key), outermost)
     elif isinstance(value, list | tuple | set | frozenset):
         for index, pair in enumerate(zip(value, data, strict=False)):
-            at(index, narrow, *pair, place.at(index, False), outermost)
+            at(index, narrow, *pair, place.item(index), outermost)
 
 
-def _narrow_object(value: Any, data: dict[str, Any], record: Record, outermost: set[int]) -> None:
+def _narrow_object(
+    value: Value, data: dict[str, Plain], record: Record, outermost: set[int]
+) -> None:
     for field, place in places_in(record):
         part = held(value, field.name, None)
-        if field.serializers or _model_serializers(record):  # they may reorder the items
+        if field.serializers or record.has_model_serializer:  # they may reorder the items
             _remove_own_fields(part, data.get(field.key), place)
         else:
             at(field.key, narrow, part, data.get(field.key), place, outermost)
-    kind: Any = type(value)
+    kind: Value = type(value)
     if kind is record.kind or not is_model(kind) or id(value) not in outermost:
         return
-    overridden = [each for each in _overridden(kind, record) if each[0].key in data]
-    own_json = schema_of(kind).dump(value, include=set(record.fields)) if overridden else {}
-    for field, own in overridden if isinstance(own_json, dict) else ():
+    _hold_back(value, data, record)
+    if sends_subclasses(record):
+        data |= schema_of(kind).dump(value, exclude=set(record.fields))
+
+
+def _hold_back(value: Value, data: dict[str, Plain], declared: Record) -> None:
+    """Replace the declared fields that the class of an object excludes or masks."""
+    kind: Value = type(value)
+    overridden = [(field, own) for field, own in _overridden(kind, declared) if field.key in data]
+    if not overridden:
+        return
+    own_json = schema_of(kind).dump(value, include=set(declared.fields))
+    if not isinstance(own_json, dict):
+        return
+    for field, own in overridden:
         if own.key not in own_json:
             check_withheld(value, field)
             data[field.key] = dump_scalar(field.make_default())
         elif isinstance(held(value, field.name, None), str):  # a mask; other values keep their form
             data[field.key] = own_json[own.key]
-    if sends_subclasses(record):
-        data |= schema_of(kind).dump(value, exclude=set(record.fields))
 
 
-def _remove_own_fields(value: Any, data: Any, place: Place) -> None:
+def _remove_own_fields(value: Value, data: Plain, place: Place) -> None:
     """Remove the fields of subclasses from what a serializer has made, in whichever order."""
     within = place_of(*hints_in(*place.hints))
-    kinds = set(map(type, objects_in(value)))
-    for own in filter(None, map(record_of, kinds)):
-        if (declared := within.record_for(own.kind)) and not within.has_mark("SerializeAsAny"):
+    if within.has_mark("SerializeAsAny"):
+        return
+    for own in records_among(set(map(type, objects_in(value)))):
+        if declared := within.record_for(own.kind):
             written = {each.key for each in own.fields.values() if not each.is_excluded}
             names = own.fields.keys() - declared.fields.keys()
             computed = own.computed_fields.keys() - declared.computed_fields.keys()
@@ -133,11 +139,14 @@ def _remove_own_fields(value: Any, data: Any, place: Place) -> None:
             _remove_keys(data, written, private)
 
 
-def _remove_keys(data: Any, written: set[str], private: set[str]) -> None:
+def _remove_keys(data: Plain, written: set[str], private: set[str]) -> None:
+    """Remove the `private` keys from each map that has all the `written` keys of their class."""
     left = [data]
     for each in left:
-        if isinstance(each, dict) and each.keys() >= written:
-            for key in private:
-                each.pop(key, None)
-        if isinstance(each, dict | list):
-            left += each.values() if isinstance(each, dict) else each
+        if isinstance(each, list):
+            left += each
+        elif isinstance(each, dict):
+            if each.keys() >= written:
+                for key in private:
+                    each.pop(key, None)
+            left += each.values()

@@ -15,12 +15,11 @@ import contextlib
 import json
 from collections import deque
 from collections.abc import Hashable, Iterable, Mapping, Set
-from typing import Any, Final
+from typing import Final
 
-import msgpack
-
-from libevrpc.encoding.typed.other_types import is_model
-from libevrpc.encoding.typed.records import Field, Record, found_at, held, record_of
+from libevrpc.encoding.typed.contents import found_at, held
+from libevrpc.encoding.typed.other_types import Plain, Value, is_model
+from libevrpc.encoding.typed.records import Field, Record, record_of
 
 _KEY: Final = "**unset"
 MARK: Final = _KEY.encode()
@@ -37,73 +36,66 @@ class _RepeatedKey(str):
         return self is other
 
 
-class _MarkedMap(dict[Any, Any]):
-    """A received map, with the names in its mark."""
-
-    __slots__ = ("unset",)
-    unset: frozenset[str]
-
-
-def marked(data: dict[str, Any], unset: list[str]) -> dict[str, Any]:
+def marked(data: dict[str, Plain], unset: list[str]) -> dict[str, Plain]:
     """Return the map of a model with a mark for these fields, if there are any."""
-    return {_RepeatedKey(next(iter(data))): {_KEY: unset}, **data} if unset and data else data
+    if not unset or not data:
+        return data
+    first_key = next(iter(data))
+    return {_RepeatedKey(first_key): {_KEY: unset}, **data}
 
 
-def load_marked(message: bytes, is_json: bool) -> Any:
-    """Read a message without types, and keep its marks for `apply_marks`."""
-    if is_json:
-        return json.loads(message, object_pairs_hook=_map_of)
-    return msgpack.unpackb(message, object_pairs_hook=_map_of, strict_map_key=False)
-
-
-def names_in_mark(pairs: list[tuple[Any, Any]]) -> list[str]:
+def names_in_mark(pairs: list[tuple[Plain, Plain]]) -> list[str]:
     """Return the names in the mark with which the pairs of a received map begin, if they do."""
     match pairs:
         case [(key, {"**unset": list(names), **rest}), (repeated, _), *_] if key == repeated:
-            return names if {str}.issuperset(map(type, names)) and not rest else []
+            if not rest and {str}.issuperset(map(type, names)):
+                return names
     return []
 
 
-def _map_of(given: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
-    pairs = list(given)
-    if not (names := names_in_mark(pairs)):
-        return dict(pairs)
-    found = _MarkedMap(pairs)
-    found.unset = frozenset(names)
-    return found
+class Marks:
+    """The marks of one message. Its reader calls `map_of` for each map, and then `apply`."""
+
+    def __init__(self) -> None:
+        # Each map stays here with its names, so that its id stays unique.
+        self._found: dict[int, tuple[dict[Plain, Plain], list[str]]] = {}
+
+    def map_of(self, pairs: list[tuple[Plain, Plain]]) -> dict[Plain, Plain]:
+        """Return a received map, and note its mark; the `object_pairs_hook` of a decoder."""
+        data = dict(pairs)
+        if len(data) != len(pairs) and (names := names_in_mark(pairs)):
+            self._found[id(data)] = (data, names)
+        return data
+
+    def apply(self, data: Plain, value: Value) -> None:
+        """Let the fields that the marks name count as not set in the value that `data` has become.
+
+        Marks are mostly near the top. So this goes level by level, and ends at the last mark.
+        """
+        left = deque([(data, value)])
+        while left and self._found:
+            data, value = left.popleft()
+            if not isinstance(data, dict | list):
+                continue
+            record = record_of(type(value))
+            if record and record.is_root_model:
+                left.append((data, value.root))
+            elif isinstance(data, list):
+                left += _items_of(data, value)
+            elif record:
+                self._apply_to_object(data, value, record)
+                left += _fields_of(data, value, record)
+            elif isinstance(value, Mapping):
+                left += _entries_of(data, value)
+
+    def _apply_to_object(self, data: dict[Plain, Plain], value: Value, record: Record) -> None:
+        _, names = self._found.pop(id(data), (data, []))
+        for name in record.fields.keys() & names:
+            if _may_be_unset(record.fields[name], held(value, name, None)):
+                getattr(value, "model_fields_set", set()).discard(name)
 
 
-def apply_marks(data: Any, value: Any) -> None:
-    """Let the fields that the marks in `data` name count as not set in the validated value."""
-    if not isinstance(data, dict | list):
-        return
-    record = record_of(type(value))
-    if record and record.is_root_model:
-        apply_marks(data, value.root)
-    elif isinstance(data, list):
-        items = _in_sent_order(data, value) if isinstance(value, Set) else value
-        if isinstance(items, list | tuple | deque) and len(items) == len(data):
-            for pair in zip(data, items, strict=True):
-                apply_marks(*pair)
-    elif record:
-        _apply_to_object(data, value, record)
-    elif isinstance(value, Mapping):
-        has_same_keys = value.keys() <= data.keys() or len(value) != len(data)
-        sent = map(data.get, value) if has_same_keys else data.values()
-        for pair in zip(sent, value.values(), strict=True):
-            apply_marks(*pair)
-
-
-def _apply_to_object(data: dict[Any, Any], value: Any, record: Record) -> None:
-    unset = getattr(data, "unset", ())
-    for field in record.fields.values():
-        part = held(value, field.name, None)
-        apply_marks(found_at(data, field.read_path, None), part)
-        if field.name in unset and _may_be_unset(field, part):
-            getattr(value, "model_fields_set", set()).discard(field.name)
-
-
-def _may_be_unset(field: Field, value: Any) -> bool:
+def _may_be_unset(field: Field, value: Value) -> bool:
     """Return False if no instance of the class has this value in a field that was not set.
 
     A handler may check `"is_admin" in user.model_fields_set`, which a mark must not get around.
@@ -112,12 +104,36 @@ def _may_be_unset(field: Field, value: Any) -> bool:
     return may_vary or field.is_default(value)
 
 
-def _in_sent_order(data: list[Any], value: Set[Any]) -> list[Any]:
+# Each of these pairs the parts of a received container with the values that they have become.
+
+
+def _fields_of(data: Plain, value: Value, record: Record) -> Iterable[tuple[Plain, Value]]:
+    for field in record.fields.values():
+        part = found_at(data, field.read_path, None)
+        if isinstance(part, dict | list):
+            yield part, held(value, field.name, None)
+
+
+def _entries_of(data: Plain, value: Mapping[Value, Value]) -> Iterable[tuple[Plain, Value]]:
+    if len(value) == len(data) and not value.keys() <= data.keys():  # the keys were converted
+        return zip(data.values(), value.values(), strict=True)
+    return zip(map(data.get, value), value.values(), strict=True)
+
+
+def _items_of(data: list[Plain], value: Value) -> Iterable[tuple[Plain, Value]]:
+    if isinstance(value, Set):
+        value = _in_sent_order(data, value)
+    if isinstance(value, list | tuple | deque) and len(value) == len(data):
+        return zip(data, value, strict=True)
+    return ()  # a validator has made something else of it
+
+
+def _in_sent_order(data: list[Plain], value: Set[Value]) -> list[Value]:
     """Return the member of a set of models that each received item has become."""
     members = {each: each for each in value}
     ordered = [None] * len(data)
-    kind: Any
-    for kind in filter(is_model, set(map(type, value))):
+    kinds: set[Value] = set(map(type, value))
+    for kind in filter(is_model, kinds):
         for index, each in enumerate(data):
             with contextlib.suppress(ValueError):  # the item is of another class
                 read = kind.model_validate_json(json.dumps(each))

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
-from functools import cached_property
-from itertools import chain
+from collections.abc import Callable, Mapping
+from functools import cached_property, partial
 from types import NoneType, SimpleNamespace
-from typing import Any, get_args, get_origin
+from typing import get_args, get_origin
 
 from msgspec import NODEFAULT
+from pydantic_core import ErrorDetails
 
-from libevrpc.encoding.hints import UNIONS
-from libevrpc.encoding.typed.models.arguments import ArgumentWriter
+from libevrpc.encoding.hints import UNIONS, Hint, marks_of
+from libevrpc.encoding.typed.contents import held, holds, is_iterator
+from libevrpc.encoding.typed.models.arguments import write_argument
 from libevrpc.encoding.typed.models.schemas import (
     InvalidError,
     Schema,
@@ -22,62 +23,72 @@ from libevrpc.encoding.typed.models.schemas import (
 from libevrpc.encoding.typed.models.subclasses import check_withheld
 from libevrpc.encoding.typed.other_types import (
     SCALARS,
+    Plain,
+    Value,
     has_items,
     is_pydantic_class,
     is_table,
     simplified,
 )
-from libevrpc.encoding.typed.parts import Place, hints_in, place_of
+from libevrpc.encoding.typed.places import Place, hints_in, is_validator, place_of
 from libevrpc.encoding.typed.problems import UnfitError, at, each_item
-from libevrpc.encoding.typed.records import Record, held, holds, record_of
+from libevrpc.encoding.typed.records import Record, record_of
 from libevrpc.errors import with_article
 
+Validate = Callable[[Value], Value]
 
-def validator_of(hint: Any) -> Callable[[Any], Any]:
+
+def validator_of(hint: Hint) -> Validate:
     """Return a function that validates a result, but leaves the instances in it as they are.
 
-    Pydantic would run a model's "after" and "wrap" validators again on an instance.
+    Pydantic would run a model's "after" and "wrap" validators again on an instance. So the
+    lists, dicts and optional values around the models are taken apart here.
     """
-    origin, arguments = get_origin(hint), get_args(hint)
+    origin: Hint = get_origin(hint)
+    arguments = get_args(hint)
     whole = _Validator(hint)
     if not any(map(is_pydantic_class, hints_in(hint, in_records=False))):
         return whole
     if origin is list:
-        item = validator_of(arguments[0])
-        return lambda value: each_item(item, value) if has_items(value) else whole(value)
+        return partial(_validated_list, validator_of(arguments[0]), whole)
     if origin is dict and arguments[0] is str:
-        entry = validator_of(arguments[1])
-        return lambda value: (
-            {key: at(key, entry, each) for key, each in value.items()}
-            if isinstance(value, Mapping) and {str}.issuperset(map(type, value))
-            else whole(value)
-        )
+        return partial(_validated_dict, validator_of(arguments[1]), whole)
     if origin in UNIONS and len(arguments) == 2 and NoneType in arguments:
-        other = validator_of(arguments[arguments[0] is NoneType])
-        return lambda value: None if value is None else other(value)
+        [member] = [each for each in arguments if each is not NoneType]
+        return partial(_validated_optional, validator_of(member))
     return whole
+
+
+def _validated_list(validate_item: Validate, validate_whole: Validate, value: Value) -> Value:
+    if has_items(value):
+        return each_item(validate_item, value)
+    return validate_whole(value)
+
+
+def _validated_dict(validate_entry: Validate, validate_whole: Validate, value: Value) -> Value:
+    if isinstance(value, Mapping) and {str}.issuperset(map(type, value)):
+        return {key: at(key, validate_entry, each) for key, each in value.items()}
+    return validate_whole(value)
+
+
+def _validated_optional(validate: Validate, value: Value) -> Value:
+    if value is None:
+        return None
+    return validate(value)
 
 
 class _Validator:
     """Validates the values of a hint that are not instances of its classes."""
 
-    def __init__(self, hint: Any) -> None:
+    def __init__(self, hint: Hint) -> None:
         self._hint = hint
-        marks = (getattr(each, "__metadata__", ()) for each in hints_in(hint, in_records=False))
-        has_validators = any(hasattr(each, "func") for each in chain.from_iterable(marks))
-        self._trusted = tuple(
-            kind
-            for kind, record in place_of(hint).records.items()
-            if record.is_pydantic
-            and record.config.get("revalidate_instances", "never") == "never"
-            and not has_validators
-        )
+        self._trusted = _trusted_classes(hint)
 
     @cached_property
     def _schema(self) -> Schema:
         return schema_of(self._hint)
 
-    def __call__(self, value: Any) -> Any:
+    def __call__(self, value: Value) -> Value:
         if isinstance(value, self._trusted):
             return value
         readable = _readable(value, self._schema.place)
@@ -86,15 +97,27 @@ class _Validator:
         except InvalidError as error:
             refusal = error
         # JSON's rules take more: a date as text in a strict model, and a UUID in place of a text.
-        if not holds(value, lambda each: isinstance(each, Iterator)):
+        if not holds(value, is_iterator):  # else the first try has used it up
             with contextlib.suppress(UnfitError):
-                plain = ArgumentWriter(keeps_masks=True).verified(value, self._schema)
+                plain = write_argument(value, self._schema, keeps_masks=True)
                 if refusal.errors and all(_is_in(plain, each) for each in refusal.errors):
                     return self._schema.read(to_json(plain))
         raise refusal
 
 
-def _readable(value: Any, place: Place) -> Any:
+def _trusted_classes(hint: Hint) -> tuple[type, ...]:
+    """Return the members of a hint whose instances are valid as they are."""
+    for each in hints_in(hint, in_records=False):
+        if any(map(is_validator, marks_of(each))):  # their constructors have not run that one
+            return ()
+    trusted = []
+    for kind, record in place_of(hint).records.items():
+        if record.is_pydantic and record.config.get("revalidate_instances", "never") == "never":
+            trusted.append(kind)
+    return tuple(trusted)
+
+
+def _readable(value: Value, place: Place) -> Value:
     """Prepare the objects within a result that Pydantic would silently misread.
 
     Raises:
@@ -103,15 +126,17 @@ def _readable(value: Any, place: Place) -> Any:
     kind = type(value)
     if kind in SCALARS or place.is_open:
         return value
-    if kind is dict or kind is list:
-        if SCALARS.issuperset(map(type, value.values() if kind is dict else value)):
+    if kind is list:
+        if SCALARS.issuperset(map(type, value)):
             return value
-        if kind is list:
-            return each_item(_readable, value, place.items)
-        return {key: at(key, _readable, each, place.of_key(key)) for key, each in value.items()}
+        return each_item(_readable, value, place.items)
+    if kind is dict:
+        if SCALARS.issuperset(map(type, value.values())):
+            return value
+        return {k: at(k, _readable, each, place.field_or_entry(k)) for k, each in value.items()}
     if isinstance(value, Mapping | SimpleNamespace) or place.record_for(kind):
         return value
-    if place.items.members and is_table(value):
+    if place.items.members and is_table(value):  # Pydantic would take the names of its columns
         return simplified(value)
     if not place.takes_only_models:
         return value
@@ -123,28 +148,28 @@ def _readable(value: Any, place: Place) -> Any:
     return value
 
 
-def _can_fill(value: Any, record: Record) -> bool:
+def _can_fill(value: Value, record: Record) -> bool:
     """Return False if the model that is made of an object would consist of defaults alone."""
     fields = record.fields.values()
     if not fields or any(each.required for each in fields) or record.looks_at_input:
         return True
-    names = (str(path[0]) for each in fields for path in (*each.read_paths, (each.name,)))
-    return record.is_root_model or any(hasattr(value, each) for each in names)
+    names = (*record.read_keys, *record.fields)
+    return record.is_root_model or any(hasattr(value, str(each)) for each in names)
 
 
 class _View:
     """An object of another class with the aliases, exclusions and masks of that class."""
 
-    def __init__(self, value: Any, replaced: dict[Any, Any]) -> None:
+    def __init__(self, value: Value, replaced: dict[str, Value]) -> None:
         self._value = value
         self._replaced = replaced
 
     @classmethod
-    def of(cls, value: Any, source: Record, place: Place) -> _View | None:
+    def of(cls, value: Value, source: Record, place: Place) -> _View | None:
         """Return the view for the models at a place; None if they can read the object itself."""
         by_key = {each.key: each for each in source.fields.values()}
-        replaced: dict[str, Any] = {}
-        for field in (field for each in place.records.values() for field in each.fields.values()):
+        replaced: dict[str, Value] = {}
+        for field in place.fields:
             key = str(field.read_path[0])
             if (own := by_key.get(key) or source.fields.get(field.name)) is None:
                 continue
@@ -154,12 +179,14 @@ class _View:
                 part = NODEFAULT
             elif own.serializers and not field.serializers and type(part) is str:
                 part = schema_of(source.kind).dump(value, include={own.name}).get(own.key, part)
-            elif own.name == key:
+            elif own.name == key:  # the object has it under that name itself
                 continue
             replaced |= {key: part, field.name: part}
-        return cls(value, replaced) if replaced else None
+        if replaced:
+            return cls(value, replaced)
+        return None
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> Value:
         if name not in self._replaced:
             return getattr(self._value, name)
         if self._replaced[name] is NODEFAULT:
@@ -167,9 +194,9 @@ class _View:
         return self._replaced[name]
 
 
-def _is_in(plain: Any, error: Any) -> bool:
+def _is_in(plain: Plain, error: ErrorDetails) -> bool:
     """Return False if the refused value is not in the JSON, so that it would become a default."""
-    steps = list(error["loc"])
+    steps: list[Plain] = list(error["loc"])
     while steps and isinstance(plain, dict | list):
         try:
             plain = plain[steps.pop(0)]
@@ -179,6 +206,6 @@ def _is_in(plain: Any, error: Any) -> bool:
     return True
 
 
-def validated_as_json(value: Any, schema: Schema) -> Any:
+def validated_as_json(value: Value, schema: Schema) -> Value:
     """Return a value with the types of its fields, unless validation would change it otherwise."""
-    return schema.read(to_json(ArgumentWriter(keeps_masks=True).verified(value, schema)))
+    return schema.read(to_json(write_argument(value, schema, keeps_masks=True)))

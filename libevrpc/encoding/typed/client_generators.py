@@ -7,15 +7,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from itertools import combinations, starmap
 from typing import Any, Final
 
 COMPONENTS: Final = "#/components/schemas/"
 """What each reference begins with."""
-Schema = dict[str, Any]
+JsonSchema = dict[str, Any]
 _TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 
 
-def schemas_within(schemas: list[Any]) -> Iterator[Schema]:
+def schemas_within(schemas: list[Any]) -> Iterator[JsonSchema]:
     """Yield these schemas and all within them. A field may be named like a keyword."""
     left = list(schemas)
     for each in left:
@@ -28,7 +29,7 @@ def schemas_within(schemas: list[Any]) -> Iterator[Schema]:
                 left += each.get(key, {}).values()
 
 
-def adapt_for_generators(schemas: list[Schema], components: dict[str, Schema]) -> None:
+def adapt_for_generators(schemas: list[JsonSchema], components: dict[str, JsonSchema]) -> None:
     """Rewrite schemas, and the components to which they refer, in place."""
     every = list(schemas_within([*schemas, *components.values()]))
     members = {id(member) for each in every for member in _members_of(each)}
@@ -47,25 +48,32 @@ def adapt_for_generators(schemas: list[Schema], components: dict[str, Schema]) -
             each["title"] = name
 
 
-def _members_of(schema: Schema) -> list[Schema]:
+def _members_of(schema: JsonSchema) -> list[JsonSchema]:
     return [*schema.get("anyOf", ()), *schema.get("oneOf", ())]
 
 
-def _type_enum(schema: Schema) -> None:
+def _type_enum(schema: JsonSchema) -> None:
     """Give an enum its type, and split one with values of several types."""
-    if "type" in schema or not schema.get("enum") or set(map(type, schema["enum"])) - _TYPES.keys():
+    if "type" in schema or not schema.get("enum"):
         return
-    by_type: dict[str, list[Any]] = {}
+    if not all(type(value) in _TYPES for value in schema["enum"]):
+        return
+    by_type: dict[str, list[object]] = {}
     for value in schema.pop("enum"):
         by_type.setdefault(_TYPES[type(value)], []).append(value)
-    members = [
-        {"type": kind} if kind == "null" else {"type": kind, "enum": values}
-        for kind, values in by_type.items()
-    ]
-    schema |= members[0] if len(members) == 1 else {"anyOf": members}
+    members: list[JsonSchema] = []
+    for kind, values in by_type.items():
+        if kind == "null":
+            members.append({"type": kind})
+        else:
+            members.append({"type": kind, "enum": values})
+    if len(members) == 1:
+        schema |= members[0]
+    else:
+        schema["anyOf"] = members
 
 
-def _type_items(schema: Schema) -> None:
+def _type_items(schema: JsonSchema) -> None:
     """Give every array a schema of its items. `"items": false` only repeats `maxItems`."""
     if schema.get("type") != "array":
         return
@@ -76,24 +84,26 @@ def _type_items(schema: Schema) -> None:
         schema.setdefault("items", {})
 
 
-def _prefer_one_of(schema: Schema, components: dict[str, Schema]) -> None:
+def _prefer_one_of(schema: JsonSchema, components: dict[str, JsonSchema]) -> None:
     """Write a union of distinct members as `oneOf`; typescript-fetch merges those of `anyOf`."""
     members = [_resolved(each, components) for each in schema.get("anyOf", ())]
     members = [each for each in members if each.get("type") != "null"]
-    pairs = ((one, other) for index, one in enumerate(members) for other in members[:index])
-    if len(members) > 1 and ("discriminator" in schema or all(_differ(*each) for each in pairs)):
+    if len(members) < 2:
+        return
+    if "discriminator" in schema or all(starmap(_differ, combinations(members, 2))):
         schema["oneOf"] = schema.pop("anyOf")
 
 
-def _resolved(schema: Schema, components: dict[str, Schema]) -> Schema:
+def _resolved(schema: JsonSchema, components: dict[str, JsonSchema]) -> JsonSchema:
     return components.get(schema.get("$ref", "").removeprefix(COMPONENTS), schema)
 
 
-def _differ(one: Schema, other: Schema) -> bool:
+def _differ(one: JsonSchema, other: JsonSchema) -> bool:
     """Return True if no value fits both schemas, as far as their types show."""
-    kinds = ["object" if "discriminator" in each else each.get("type") for each in (one, other)]
-    return (
-        all(isinstance(each, str) for each in kinds)
-        and kinds[0] != kinds[1]
-        and set(kinds) != {"integer", "number"}
-    )
+    kinds = set()
+    for schema in (one, other):
+        kind = "object" if "discriminator" in schema else schema.get("type")
+        if not isinstance(kind, str):  # it may have any type, or several
+            return False
+        kinds.add(kind)
+    return len(kinds) == 2 and kinds != {"integer", "number"}

@@ -1,0 +1,471 @@
+"""`FieldWriter`: writes the models in an argument field by field, where their own dump is wrong.
+
+Each field has up to three ways to be written: as the model's serializer writes it, as the value
+that the model holds, or not at all. The likeliest way is taken first. An attempt that *searches*
+then reads each model back, and takes the next way for the fields that arrive wrong.
+
+An excluded field is sent like any other, since the handler is to get what the caller holds. If it
+has a default and cannot be sent, such as a lock or a link to the parent, it is left out.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+
+from pydantic import PydanticUserError
+
+from libevrpc.encoding.typed.comparison import Comparison
+from libevrpc.encoding.typed.contents import COLLECTIONS, held, holds, is_iterator, put
+from libevrpc.encoding.typed.models.dumping import NOT_DUMPED, dumped
+from libevrpc.encoding.typed.models.instances import load_fields
+from libevrpc.encoding.typed.models.schemas import (
+    BINARY_BYTES,
+    InvalidError,
+    Schema,
+    dump_scalar,
+    failed_field,
+    schema_of,
+    to_json,
+)
+from libevrpc.encoding.typed.models.subclasses import sends_subclasses
+from libevrpc.encoding.typed.models.unset import marked
+from libevrpc.encoding.typed.other_types import (
+    JSON_SCALARS,
+    SCALARS,
+    TIMES,
+    Plain,
+    Value,
+    in_whole_minutes,
+    is_array_value,
+    is_model,
+    is_pydantic_class,
+    is_secret,
+    pydantic_fields,
+    simplified,
+)
+from libevrpc.encoding.typed.own_types import conversion_for
+from libevrpc.encoding.typed.places import ANYWHERE, Place, place_of, places_in, records_in
+from libevrpc.encoding.typed.problems import UnfitError, at, unsendable
+from libevrpc.encoding.typed.records import (
+    KEPT_MAX,
+    Config,
+    Field,
+    Record,
+    record_of,
+    records_among,
+)
+from libevrpc.errors import with_article
+
+_ABSENT = object()
+_NO_CONFIG: Config = {}
+
+
+class _Way(enum.Enum):
+    """How one field is written: by the model's serializer, as the value that it holds, or not."""
+
+    SERIALIZED = enum.auto()
+    HELD = enum.auto()
+    OMITTED = enum.auto()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attempt:
+    """One way to write a whole value.
+
+    Attributes:
+        searches: read each model back, and try another way for the fields that differ.
+        sends_defaults: a union may need them to choose its member, and another class has others.
+        sends_subclasses: a validator may choose the subclass, and then needs its fields.
+    """
+
+    searches: bool = False
+    sends_defaults: bool = False
+    sends_subclasses: bool = False
+
+
+class FieldWriter:
+    """Writes one value, perhaps several times. Its methods raise `UnfitError`.
+
+    Args:
+        by_name: the receiver's annotation is not known, and may be a base class or `Any`.
+        keeps_masks: a secret is revealed only where it is read as a secret again.
+
+    Attributes:
+        current: the attempt that is being made.
+        iterated: each iterator that it has read, with its items, by its id.
+        left_out, dumped: of the last attempt; see `Comparison`.
+        is_in_excluded: it is writing the value of an excluded field that has a default.
+    """
+
+    def __init__(self, *, by_name: bool = False, keeps_masks: bool = False) -> None:
+        self.by_name = by_name
+        self._keeps_masks = keeps_masks
+        self.current = Attempt()
+        self.iterated: dict[int, tuple[Iterator[Value], list[Value]]] = {}
+        self.left_out: set[tuple[int, str]] = set()
+        self.dumped: set[int] = set()
+        self.is_in_excluded = False
+        self._open_models: set[int] = set()
+
+    def attempt(self, value: Value, place: Place, attempt: Attempt) -> Plain:
+        """Return a whole value in JSON's types."""
+        self.current = attempt
+        self.left_out.clear()
+        self.dumped.clear()
+        return self.write(value, place)
+
+    def comparison(self, *, validated: bool) -> Comparison:
+        """Return the comparison for what the last attempt has written."""
+        return Comparison(validated=validated, left_out=self.left_out, dumped=self.dumped)
+
+    def write(self, value: Value, place: Place, config: Config = _NO_CONFIG) -> Plain:
+        """Return a part of the value in JSON's types; `config` is that of the model around it."""
+        kind = type(value)
+        if kind in JSON_SCALARS:
+            return value
+        if is_secret(value) and (place.declares(value) or not self._keeps_masks):
+            inner = value.get_secret_value()
+            return self.write(inner, place_of(type(inner)), config)
+        if (own := record_of(kind)) and not isinstance(value, tuple):
+            return self._object(value, own, place, config)
+        if isinstance(value, Mapping):
+            return self.write_map(value, place, config)
+        if isinstance(value, Iterator):  # it can be read only once
+            _, value = self.iterated.setdefault(id(value), (value, list(value)))
+        if isinstance(value, COLLECTIONS):
+            items = enumerate(value)
+            return [at(n, self.write, each, place.item(n), config) for n, each in items]
+        try:
+            scalar = in_whole_minutes(value) if kind in TIMES else value
+            return dump_scalar(scalar, bytes_mode=config.get("val_json_bytes", "utf8"))
+        except (TypeError, ValueError):
+            return self.write(_simplest(value), place, config)
+
+    def write_map(
+        self, value: Mapping[Value, Value], place: Place, config: Config
+    ) -> dict[str, Plain]:
+        """Do `write` for a mapping. JSON has only texts as keys."""
+        written = {}
+        for key, each in value.items():
+            text = self.write(key, place.keys, config)
+            if not isinstance(text, str):
+                text = to_json(text)
+            written[text] = at(key, self.write, each, place.field_or_entry(key), config)
+        if len(written) < len(value):
+            raise unsendable("two keys would become the same")
+        return written
+
+    def _object(self, value: Value, own: Record, place: Place, config: Config) -> Plain:
+        """Write an object as the class that its receiver will make of it."""
+        declared = place.record_for(own.kind)
+        if declared is None and own.is_pydantic:
+            if place.records and not place.is_open and not self._keeps_masks:
+                return self._other_model(value, own, place)
+            return self._own_json(value, own)
+        record = declared or own
+        if record is not own and self._sends_subclass(record, place):
+            record = own
+        if record.is_pydantic:
+            return self._model(value, record)
+        given = {}
+        for field in record.fields.values():
+            if (part := getattr(value, field.name, _ABSENT)) is not _ABSENT:
+                given[field.key] = part
+        if declared:
+            place = place_of(record.hint)
+        return self.write_map(given, place, config)
+
+    def _sends_subclass(self, declared: Record, place: Place) -> bool:
+        if self.current.sends_subclasses or sends_subclasses(declared):
+            return True
+        return place.has_mark("SerializeAsAny")
+
+    def _model(self, value: Value, record: Record) -> Plain:
+        if id(value) in self._open_models:  # it contains itself, so the recursion would not end
+            raise RecursionError
+        self._open_models.add(id(value))
+        try:
+            return _Model(self, value, record).written()
+        finally:
+            self._open_models.discard(id(value))
+
+    def _other_model(self, value: Value, own: Record, place: Place) -> Plain:
+        """Write a model that stands for one of an unrelated class, by the keys of that class."""
+        written = self._own_json(value, own)
+        if not isinstance(written, dict) or own.is_root_model:
+            return written
+        expected = place.fields
+        shared = [each for each in expected if each.name in own.fields]
+        has_expected_key = any(each.read_path[0] in written for each in expected)
+        if expected and not shared and not has_expected_key:
+            raise UnfitError(f"{with_article(own.kind.__name__)} has none of the expected fields")
+        for field in shared:
+            key = own.fields[field.name].key
+            if key in written and field.read_path[0] not in written:
+                put(written, field.read_path, written[key])
+        fields_set = getattr(value, "model_fields_set", own.fields)
+        return marked(written, [each.name for each in shared if each.name not in fields_set])
+
+    def _own_json(self, value: Value, record: Record) -> Plain:
+        """Write a model that arrives as a dict: as it writes itself, but with its secrets."""
+        if is_model(record.kind):
+            load_fields(value)
+        schema = schema_of(record.kind)
+        try:
+            written = schema.dump(value)
+        except (TypeError, ValueError) as exc:
+            raise failed_field(value, exc) from None
+        if self._keeps_masks or not (schema.may_hold_secrets and holds(value, is_secret)):
+            return written
+        if record.is_root_model:
+            return self.write(value.root, ANYWHERE, record.config)
+        parts = {each.key: held(value, each.name, None) for each in record.fields.values()}
+        parts |= getattr(value, "model_extra", None) or {}
+        for key, part in parts.items():
+            if isinstance(written, dict) and key in written and holds(part, is_secret):
+                written[key] = at(key, self.write, part, ANYWHERE, record.config)
+        return written
+
+
+class _Model:
+    """Writes the fields of one model, each at most once as the value that it holds."""
+
+    def __init__(self, writer: FieldWriter, value: Value, record: Record) -> None:
+        self._writer = writer
+        self._value = value
+        self._record = record
+        self._schema = schema_of(record.kind)
+        # A dataclass of Pydantic has no such set, so all its fields count as set.
+        self._fields_set = getattr(value, "model_fields_set", record.fields)
+        self._parts = {name: held(value, name, _ABSENT) for name in record.fields}
+        self._held: dict[str, Plain] = {}
+        self._ways = {name: self._ways_for(field) for name, field in record.fields.items()}
+        """The ways that are left for each field; the first one is used."""
+
+    def written(self) -> Plain:
+        """Return the model in JSON's types."""
+        written = self._joined(self._written_fields())
+        while self._writer.current.searches:
+            wrong, refused = self._wrong_fields(written)
+            if not wrong:
+                break
+            changeable = [name for name in wrong if len(self._ways.get(name, ())) > 1]
+            for name in changeable:
+                del self._ways[name][0]
+            # Here, the receiver has refused an excluded field in every way that it can be written.
+            unreadable = [name for name in refused if self._is_exhausted(name, changeable)]
+            for name in unreadable:
+                self._leave_out(name)
+            if not changeable and not unreadable:
+                return self._as_a_whole(written)
+            written = self._joined(self._written_fields())
+        return written
+
+    def _ways_for(self, field: Field) -> list[_Way]:
+        """Return the ways to write a field, in the order in which they are tried."""
+        part = self._parts[field.name]
+        if part is _ABSENT:
+            return [_Way.OMITTED]
+        ways = [_Way.SERIALIZED, _Way.HELD]
+        if _is_better_held(field, part):
+            ways.reverse()
+        if self._record.is_root_model or field.required:
+            return ways
+        if field.name in self._fields_set:
+            if part is field.default:  # a default is not validated, so validation may refuse it
+                ways.append(_Way.OMITTED)
+            return ways
+        is_needed = self._writer.current.sends_defaults or field.is_tag
+        if field.is_default(part) and not is_needed:
+            return [_Way.OMITTED, *ways]
+        return [*ways, _Way.OMITTED]
+
+    def _written_fields(self) -> dict[str, Plain]:
+        """Return each field that is not omitted, written in the first of its ways that works."""
+        names = {name for name, ways in self._ways.items() if ways[0] is _Way.SERIALIZED}
+        serialized = self._serialized(names)
+        found = {}
+        for field, place in places_in(self._record):
+            name = field.name
+            if name in serialized:
+                found[name] = serialized[name]
+            elif self._ways[name][0] is not _Way.OMITTED:
+                found |= self._as_held_or_otherwise(field, place)
+        return found
+
+    def _as_held_or_otherwise(self, field: Field, place: Place) -> dict[str, Plain]:
+        """Return a map with the written field; an empty one if it is omitted after all."""
+        name = field.name
+        writer = self._writer
+        # Only the outermost such field ends a circle. Each inner one would try all further paths.
+        ends_circles = field.may_stay_local and not writer.is_in_excluded
+        writer.is_in_excluded |= ends_circles
+        try:
+            return {name: self._as_held(field, place)}
+        except RecursionError:
+            if not ends_circles:
+                raise
+        except UnfitError as error:
+            has_serializers = not self._schema.is_reversible
+            if _Way.SERIALIZED in self._ways[name] and has_serializers:  # noqa: SIM102
+                if serialized := self._serialized({name}):
+                    return serialized
+            if not field.may_stay_local:
+                if _Way.OMITTED in self._ways[name]:
+                    return {}
+                raise error.within(name) from None
+        finally:
+            if ends_circles:
+                writer.is_in_excluded = False
+        self._leave_out(name)
+        return {}
+
+    def _is_exhausted(self, name: str, changed: list[str]) -> bool:
+        """Return True if a field may stay local, and no other way to write it is left."""
+        if not self._record.fields[name].may_stay_local:
+            return False
+        if name in changed:
+            return self._ways[name] == [_Way.OMITTED]
+        return self._ways[name] != [_Way.OMITTED]
+
+    def _leave_out(self, name: str) -> None:
+        self._ways[name] = [_Way.OMITTED]
+        self._writer.left_out.add((id(self._value), name))
+
+    def _as_held(self, field: Field, place: Place) -> Plain:
+        part = self._parts[field.name]
+        if type(part) in JSON_SCALARS:
+            return part
+        if field.name not in self._held:
+            written = self._dumped_models(field, part)
+            if written is NOT_DUMPED:
+                written = self._writer.write(part, place, self._record.config)
+            self._held[field.name] = written
+        return self._held[field.name]
+
+    def _dumped_models(self, field: Field, part: Value) -> Plain:
+        """Let Pydantic dump the models in a field, so that a secret beside them costs little."""
+        writer = self._writer
+        if writer.by_name or writer.current.sends_defaults or not _holds_models(field):
+            return NOT_DUMPED
+        schema = _schema_of_field(self._record, field.name)
+        # A validator of the model may expect another form of the field than its own schema does.
+        if schema is None or field.has_validator or field.serializers:
+            return NOT_DUMPED
+        written = dumped(part, schema)
+        if written is not NOT_DUMPED:
+            writer.dumped.add(id(part))
+        return written
+
+    def _serialized(self, names: set[str]) -> dict[str, Plain]:
+        """Return these fields as their serializers write them, as far as that works."""
+        record = self._record
+        if self._writer.iterated:  # the serializer would find these iterators empty
+            names = {each for each in names if not holds(self._parts[each], is_iterator)}
+        if not names:
+            return {}
+        try:
+            if record.is_root_model:
+                return {"root": self._schema.dump(self._value)}
+            own_json = self._schema.dump(self._value, include=names)
+        except (TypeError, ValueError):
+            return {}
+        found = {}
+        for name in names:
+            key = record.fields[name].key
+            if isinstance(own_json, dict) and key in own_json:
+                found[name] = own_json[key]
+            elif schema := _schema_of_field(record, name):  # the model excludes it
+                with contextlib.suppress(TypeError, ValueError):
+                    found[name] = schema.dump(self._parts[name])
+        return found
+
+    def _joined(self, fields: dict[str, Plain]) -> Plain:
+        """Return the map of the model with these written fields."""
+        record = self._record
+        if record.is_root_model:
+            return fields.get("root")
+        extra_mode = record.config.get("extra")
+        written: dict[str, Plain] = {}
+        if extra_mode == "allow" and getattr(self._value, "model_extra", None):
+            written = self._writer.write_map(self._value.model_extra, ANYWHERE, record.config)
+        readers = [record]
+        # The receiver's class may be a base with other aliases. Further keys must do no harm.
+        if self._writer.by_name and extra_mode in (None, "ignore"):
+            readers = [*records_among(record.kind.__mro__[1:]), record]
+        for reader in readers:
+            for name, part in fields.items():
+                if name in reader.fields:
+                    put(written, reader.fields[name].read_path, part)
+        return marked(written, [name for name in fields if name not in self._fields_set])
+
+    def _wrong_fields(self, written: Plain) -> tuple[list[str], list[str]]:
+        """Return the fields that the model would refuse or change, and those that it would refuse.
+
+        All fields count as wrong if an error names none. An empty name stands for the whole model.
+        """
+        fields = self._record.fields
+        try:
+            read = self._schema.read(to_json(written))
+            comparison = self._writer.comparison(validated=True)
+            return list(comparison.fields(self._value, read, self._record)), []
+        except InvalidError as error:
+            keys = {each["loc"][0] for each in error.errors if each["loc"]}
+        except Exception:  # noqa: BLE001 - a validator may raise anything
+            keys = set()
+        refused = [name for name, each in fields.items() if keys & {name, each.read_path[0]}]
+        return refused or ["", *fields], refused
+
+    def _as_a_whole(self, otherwise: Plain) -> Plain:
+        """Return the model's own JSON if it reads that back, as with a `model_serializer`."""
+        if self._writer.iterated:
+            return otherwise
+        for exclude_unset in (True, False):
+            with contextlib.suppress(TypeError, ValueError):
+                written = self._schema.dump(self._value, exclude_unset=exclude_unset)
+                wrong, _ = self._wrong_fields(written)
+                if not wrong:
+                    return written
+        return otherwise
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def _schema_of_field(record: Record, name: str) -> Schema | None:
+    try:
+        return Schema(pydantic_fields(record.kind)[name].rebuild_annotation())
+    except (TypeError, NameError, PydanticUserError):  # it needs the configuration of its model
+        return None
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def _holds_models(field: Field) -> bool:
+    return bool(records_in(field.hint))
+
+
+def _simplest(value: Value) -> Value:
+    """Return a value that Pydantic cannot write in types that it can."""
+    if isinstance(value, bytes | bytearray):
+        raise unsendable(BINARY_BYTES)
+    if conversion := conversion_for(value):
+        return conversion.encoded(value)
+    if is_array_value(value):
+        return value.tolist()
+    return simplified(value)
+
+
+def _is_better_held(field: Field, part: Value) -> bool:
+    """Return True if a field's value is likelier to arrive unchanged than its serialization."""
+    if type(part) in JSON_SCALARS:
+        return not field.has_rules  # else a validator may undo a serializer
+    return type(part) not in SCALARS and holds(part, needs_own_writing)
+
+
+def needs_own_writing(value: Value) -> bool:
+    """Return True for an object of which Pydantic's serializer may lose a part."""
+    if isinstance(value, dict) and len(set(map(type, value))) > 1:  # 1 and "1" become one key
+        return True
+    return is_pydantic_class(type(value)) or is_secret(value) or is_iterator(value)

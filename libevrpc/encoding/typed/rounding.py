@@ -1,0 +1,81 @@
+"""Tells the rounding of floats from a change of their values.
+
+Scaling weights to a sum of 1 leaves its own result as it is only in theory. With floats, a second
+run moves the last digits.
+
+The error of a sum depends on its largest term. So the numbers of a list, a dict or an array are
+compared at the scale of the largest one, and an item that should be zero may become 1e-17.
+"""
+
+from __future__ import annotations
+
+import cmath
+import math
+import sys
+from array import array
+from collections.abc import Collection
+
+from libevrpc.encoding.typed.other_types import Value
+
+_SINGLE_TOLERANCE = 1e-13
+"""About 450 units in the last place. It still notices a Unix time that moves by a millisecond."""
+_EXACT_SHARE = 2 / 3
+"""The share of their digits in which vectors must agree, whose errors add up over many items. The
+tolerance is then 4e-11 for float64, 2e-5 for float32 and 0.01 for float16."""
+_FLOAT32_EPSILON = 2.0**-23
+
+
+def are_numbers_close(one: complex, other: complex) -> bool:
+    """Return True if two floats or complex numbers differ only by rounding."""
+    return cmath.isclose(one, other, rel_tol=_SINGLE_TOLERANCE)
+
+
+def are_vectors_close(one: Collection[Value], other: Collection[Value]) -> bool:
+    """Return True if two collections of equal length have floats that differ only by rounding."""
+    numbers = [*one, *other]
+    if not numbers or not all(isinstance(each, float) for each in numbers):
+        return False
+    largest = max(filter(math.isfinite, map(abs, numbers)), default=0.0)
+    epsilon = sys.float_info.epsilon
+    # An embedding is a list of floats, but is usually scaled to length 1 as an array of float32.
+    if largest <= 1 and array("f", numbers).tolist() == numbers:
+        epsilon = _FLOAT32_EPSILON
+    tolerance = largest * epsilon**_EXACT_SHARE
+    for sent, read in zip(one, other, strict=True):
+        is_missing = math.isnan(sent) and math.isnan(read)
+        if not (is_missing or math.isclose(sent, read, rel_tol=0, abs_tol=tolerance)):
+            return False
+    return True
+
+
+def is_array_like(value: object) -> bool:
+    """Return True for an array or a scalar of numpy, and for a tensor or a table that gives one."""
+    return hasattr(type(value), "__array__") and "numpy" in sys.modules
+
+
+def are_arrays_equal(one: Value, other: Value, allows_rounding: bool) -> bool:
+    """Return True if two arrays have the same shape and items, or if they cannot be compared."""
+    import numpy
+
+    try:
+        one = numpy.asarray(one)
+        other = numpy.asarray(other)
+        if one.shape != other.shape:
+            return False
+        # NaN and NaT differ from themselves.
+        differs = (one != other) & ((one == one) | (other == other))
+    except (TypeError, ValueError, RuntimeError):  # such as a tensor on a GPU
+        return True
+    if not differs.any():
+        return True
+    if not allows_rounding:
+        return False
+    if one.dtype.kind == "O":  # such as a table with both texts and numbers
+        return are_vectors_close(one[differs].tolist(), other[differs].tolist())
+    if one.dtype.kind not in "fc" or other.dtype.kind not in "fc":
+        return False
+    epsilon = float(max(numpy.finfo(one.dtype).eps, numpy.finfo(other.dtype).eps))
+    with numpy.errstate(all="ignore"):  # an overflow gives infinity, which is a difference
+        largest = float(numpy.abs(one[numpy.isfinite(one)]).max(initial=0))
+        errors = numpy.abs(one[differs] - other[differs])
+    return bool((errors <= largest * epsilon**_EXACT_SHARE).all())

@@ -1,0 +1,179 @@
+"""Each shortcut gives the messages, values and errors of the general way."""
+
+import random
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import Annotated, Any
+from uuid import UUID, uuid4
+
+import pytest
+from pydantic import AfterValidator, BaseModel, Field, SecretStr, field_validator
+
+from libevrpc import RpcError
+from libevrpc.encoding.typed import codec, plans
+from libevrpc.encoding.typed.codec import Codec
+from libevrpc.encoding.typed.models import arguments, dumping, fields
+from unit_test.support.codecs import BOTH, failing, one, passed
+from unit_test.support.models import model_kind, state_of
+from unit_test.support.typed import TYPES, Card, Cash, Line, Link, Part, exactly
+
+
+@dataclass
+class Checked:
+    count: int
+    size: int = None
+
+    def __post_init__(self):
+        assert self.count
+
+
+@dataclass
+class Unfit:
+    size: int = None
+
+
+@dataclass
+class Private(Link):
+    owner: str = "secret"
+
+
+HINTS = TYPES | {
+    "post_init": (list[Checked], lambda rng: [Checked(rng.randrange(1, 9))]),
+    "unfit": (Unfit, lambda rng: Unfit()),
+    "subclass": (Link, lambda rng: Private("a")),
+}
+
+
+@pytest.mark.parametrize(
+    ("hint", "plan"),
+    [
+        (list[Line], plans.DirectPlan),
+        (Unfit, plans.PackedPlan),
+        (dict[str, datetime], plans.NativePlan),
+        (Any, plans.NativePlan),
+        (list[Path], plans.GeneralPlan),
+        (Part, plans.GeneralPlan),
+        (list[Checked], plans.PostInitPlan),
+    ],
+)
+def test_a_hint_gets_its_plan(hint, plan):
+    assert type(Codec(hint).plan) is plan
+
+
+def general_plan(hint, form):
+    plan = plans.GeneralPlan(hint, form)
+    if isinstance(plans.plan_for(hint, form), plans.PostInitPlan):
+        return plans.PostInitPlan(plan)
+    return plan
+
+
+def outcomes(hint, value, kind):
+    """Return the message and the value, or the error, of an argument and of a result."""
+    found = []
+    for errno, write in (1003, Codec.encode), (2002, Codec.encode_checked):
+        try:
+            message = write(made := Codec(hint, "it", errno), value, kind)
+            found.append(exactly(made.decode(message, kind)))
+            if "set" not in str(hint):  # its order depends on how it was built
+                found.append(message)
+        except RpcError as error:
+            found.append(str(error) if errno == 2002 else error.errno)  # either side may refuse
+    return found
+
+
+@BOTH
+@pytest.mark.parametrize("name", HINTS)
+def test_a_plan_agrees_with_the_general_one(name, kind, monkeypatch):
+    hint, make = HINTS[name]
+    rng = random.Random(name)
+    wrong = [other(rng) for _, other in rng.sample(list(HINTS.values()), 6)]
+    values = [make(rng), make(rng), make(rng), object(), *wrong]
+    by_plan = [outcomes(hint, value, kind) for value in values]
+    monkeypatch.setattr(codec, "plan_for", general_plan)
+    assert [outcomes(hint, value, kind) for value in values] == by_plan
+
+
+# -- Pydantic's own dump, beside the writing of each field --------------------------------------
+
+
+@pytest.mark.parametrize("seeds", [range(n, n + 25) for n in (0, 25, 50, 75)])
+def test_a_dump_arrives_as_the_fields_would(seeds, monkeypatch):
+    cases = []
+    for rng in map(random.Random, seeds):
+        hint, make = model_kind(rng, 1)
+        cases += [(hint, make(rng)) for _ in range(3)]
+    by_dump = [state_of(passed(*each)) for each in cases]
+    for module in arguments, fields:
+        monkeypatch.setattr(module, "dumped", lambda value, schema: dumping.NOT_DUMPED)
+    assert [state_of(passed(*each)) for each in cases] == by_dump
+
+
+class Item(BaseModel):
+    count: int = 1
+    tags: list[str] = Field(default_factory=list)
+
+
+class Order(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+    email: str
+    items: list[Item]
+    payments: dict[str, list[Annotated[Card | Cash, Field(discriminator="kind")]]] = {}
+    key: SecretStr | None = None
+    note: str = Field("", exclude=True)
+
+    @field_validator("email")
+    @classmethod
+    def lower(cls, text):
+        runs.append(text)
+        return text.lower()
+
+
+runs = []
+
+
+@pytest.fixture
+def by_fields(monkeypatch):
+    """The classes of the models that are written field by field."""
+    classes, write = [], fields.FieldWriter.write
+
+    def noting(self, value, *others):
+        if isinstance(value, BaseModel):
+            classes.append(type(value))
+        return write(self, value, *others)
+
+    monkeypatch.setattr(fields.FieldWriter, "write", noting)
+    return classes
+
+
+@BOTH
+def test_an_everyday_order_is_dumped_and_validated_once_on_each_side(kind, by_fields):
+    order = Order(email="A", items=[Item(), Item(count=2)], payments={"a": [Cash(), Card()]})
+    runs.clear()
+    assert state_of(passed(Order, order, kind)) == state_of(order)
+    assert (by_fields, len(runs)) == ([], 2)
+
+
+@pytest.mark.parametrize("more", [{"key": "a"}, {"note": "a"}, {"note": ""}])
+def test_a_field_that_needs_writing_leaves_the_others_to_pydantic(more, by_fields):
+    order = Order(email="a", items=[Item()] * 3, **more)
+    assert state_of(passed(Order, order)) == state_of(order)
+    assert by_fields == [Order]
+
+
+def test_what_a_dump_would_lose_arrives():
+    order = Order(email="a", items=[Item(), Item()])
+    order.items[0].tags.append("changed in place")
+    assert state_of(passed(Order, order)) == state_of(order)
+    for hint, value in (Item, item := Item()), (Order, Order(email="a", items=[item])):
+        item.tags = iter(["a"])
+        assert "tags=['a']" in repr(passed(hint, value))
+
+
+def test_a_class_cannot_hide_a_change_by_its_own_equality():
+    class Equal(one(Annotated[int, AfterValidator(lambda x: x + 1)])):
+        def __eq__(self, other):
+            return True
+
+    with failing("it.x: the value would arrive changed"):
+        passed(Equal, Equal(x=1))
