@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import inspect
+import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.hooks import hook_kind
@@ -15,6 +17,8 @@ from libevrpc.errors import UsageError
 from libevrpc.observe.failures import get_logger
 
 if TYPE_CHECKING:
+    import asyncio
+
     from libevrpc.server.hook_task import HookTask
 
 log = get_logger("libevrpc.server.hooks")
@@ -28,12 +32,15 @@ _UNSET = object()
 
 
 class HookOwner:
-    """The start and stop hooks of the server or of a served object. One thread at a time.
+    """The start and stop hooks of the server or of a served object.
+
+    One thread at a time uses it, and its task, which may be cancelled at any time, uses `call`.
 
     Attributes:
         key: equal for the owners of an object that is served under several names.
         shares_variables: handlers see the context variables that its async start hooks set, even if
             those run on another thread than the start.
+        is_stopping: `begin_stop` was called.
 
     Raises:
         UsageError: a hook is no function without parameters.
@@ -45,8 +52,10 @@ class HookOwner:
         self.key = key
         self.starts = starts
         self.stops = stops
-        self.context = contextvars.Context()
+        self.is_stopping = False
         self.on_cancel: Callable[[BaseException], Awaitable[object]] | None = None
+        self._context = contextvars.Context()
+        self._context_lock = threading.RLock()  # A context refuses a second thread.
         self._task: HookTask | None = None
         self._inherited: dict[contextvars.ContextVar[Any], object] = {}
         for hook in (*starts, *stops):
@@ -58,28 +67,38 @@ class HookOwner:
         """Return the name of one of its hooks, for the log."""
         return _name_of(hook)
 
+    def call(self, function: Callable[[], object]) -> object:
+        """Call a function in the context of the hooks. Thread-safe."""
+        with self._context_lock:
+            return self._context.run(function)
+
     def inherit_variables(self) -> None:
         """Copy the caller's context variables, except those that a hook has set."""
         for variable, value in contextvars.copy_context().items():
-            if self.context.get(variable, _UNSET) is self._inherited.get(variable, _UNSET):
-                self.context.run(variable.set, value)
+            if self._context.get(variable, _UNSET) is self._inherited.get(variable, _UNSET):
+                self.call(partial(variable.set, value))
                 self._inherited[variable] = value
 
     @contextlib.contextmanager
     def sharing_variables(self) -> Iterator[None]:
         """Pass the context variables that a hook sets within the block on to the caller."""
-        before = self.context.copy()
+        before = self._context.copy()
         yield
-        for variable, value in self.context.items():
+        for variable, value in self._context.items():
             if before.get(variable, _UNSET) is not value:
                 variable.set(value)
 
-    def in_task(self, awaitable: Awaitable[object]) -> Awaitable[object]:
-        """Return what awaits the result of an async hook in the owner's task."""
+    def begin_stop(self) -> None:
+        """Note that the server begins to run its stop hooks, in the caller's context."""
+        self.inherit_variables()
+        self.is_stopping = True
+
+    def task_on(self, loop: asyncio.AbstractEventLoop) -> HookTask:
+        """Return the task of the async hooks."""
         from libevrpc.server.hook_task import HookTask  # loads asyncio
 
-        self._task = self._task or HookTask(self.context, self.on_cancel)
-        return self._task.run(awaitable)
+        self._task = self._task or HookTask(self, loop)
+        return self._task
 
     def close(self) -> None:
         """End the task: no hook follows."""
@@ -94,7 +113,7 @@ class _LifespanOwner(HookOwner):
 
     def __init__(self, key: object, lifespan: Any) -> None:
         super().__init__(key, [self._enter], [self._leave])
-        self.on_cancel = self._leave_early
+        self.on_cancel = self._leave_at_once
         self._name = _name_of(lifespan)
         self._entered: Any = None
         if inspect.isgeneratorfunction(lifespan):
@@ -124,10 +143,33 @@ class _LifespanOwner(HookOwner):
 
     def _leave(self) -> object:
         entered = self._entered
-        self._entered = None
         if entered is None:
             return None
-        return (entered.__aexit__ if _is_async(entered) else entered.__exit__)(None, None, None)
+        if _is_async(entered):
+            return self._leave_async()
+        self._entered = None
+        return entered.__exit__(None, None, None)
+
+    async def _leave_async(self) -> None:
+        # `_entered` stays until the end, so that the stop waits for an exit that `on_cancel` began.
+        try:
+            if self._entered is not None:
+                await self._entered.__aexit__(None, None, None)
+        finally:
+            self._entered = None
+
+    async def _leave_at_once(self, cancellation: BaseException) -> None:
+        """Leave the lifespan before its cancelled task ends, because no other task can.
+
+        During a stop it is left without an exception, so that the code after a bare `yield` runs.
+        """
+        if not self.is_stopping:
+            await self._leave_early(cancellation)
+            return
+        try:
+            await self._leave_async()
+        except BaseException:  # as for any stop hook
+            log.exception("stop hook failed hook=%s", self._name)
 
     async def _leave_early(self, cancellation: BaseException) -> None:
         """Leave as `async with` would. A task group cancels its host if one of its tasks fails."""

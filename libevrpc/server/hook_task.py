@@ -1,73 +1,180 @@
 """`HookTask`: awaits the start and stop hooks of one owner in one asyncio task.
 
-A task group or a cancel scope of anyio must be left by the task that has entered it.
+A task group or a cancel scope of anyio must be left by the task that has entered it. So the task
+stays while a stop hook is pending, and the program finds it in `asyncio.all_tasks`. No other task
+waits for a hook, because a hook that cancelled or awaited that task would wait for itself.
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
-from collections.abc import Awaitable, Callable
-from contextvars import Context
+import types
+from collections.abc import Awaitable, Callable, Generator
+from functools import partial
+from typing import Any, NamedTuple, Protocol
 
-_Step = tuple[Awaitable[object], "asyncio.Future[BaseException | None]"]
+from libevrpc.errors import UsageError
+
+_CHECK_S = 0.1
+_CLEAN_UP_S = 1.0
+"""How long a start waits for a hook that it has cancelled, before stop hooks run."""
+
+
+class TaskOwner(Protocol):
+    """What a task knows of its `HookOwner`.
+
+    Attributes:
+        on_cancel: awaited in the task if that is cancelled between two steps.
+    """
+
+    on_cancel: Callable[[BaseException], Awaitable[object]] | None
+
+    def call(self, function: Callable[[], object]) -> object:
+        """Call a function in the context of the hooks."""
+
+
+class _Step(NamedTuple):
+    """The result of an async hook, and the exception or None with which it ends."""
+
+    awaitable: Awaitable[object]
+    outcome: concurrent.futures.Future[BaseException | None]
 
 
 class HookTask:
-    """Runs the steps of one owner, one at a time. On the running loop, except for `close`.
+    """Runs the steps of one owner, one at a time. On the loop, except for `wait_for` and `close`.
 
-    Args:
-        context: the task runs in this very context, and not in a copy.
-        on_cancel: awaited in the task if it is cancelled between two steps. The task then ends, and
-            the next step gets a new one.
+    If the task is cancelled between two steps, it ends without an exception, and the next step gets
+    a new one.
     """
 
-    def __init__(
-        self, context: Context, on_cancel: Callable[[BaseException], Awaitable[object]] | None
-    ) -> None:
-        self._context = context
-        self._on_cancel = on_cancel
-        self._steps: asyncio.Queue[_Step | None] = asyncio.Queue()
+    def __init__(self, owner: TaskOwner, loop: asyncio.AbstractEventLoop) -> None:
+        self._owner = owner
+        self._loop = loop
+        self._next: _Step | None = None
+        self._is_closed = False
+        self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     async def run(self, awaitable: Awaitable[object]) -> None:
-        """Await a hook in the task, and raise what it raises. A cancellation is passed on."""
-        loop = asyncio.get_running_loop()
-        outcome: asyncio.Future[BaseException | None] = loop.create_future()
-        self._steps.put_nowait((awaitable, outcome))
-        while not outcome.done():
-            if self._task is None or self._task.done():
-                self._task = loop.create_task(self._serve(), context=self._context)
-            awaited: list[asyncio.Future[object]] = [outcome, self._task]  # type: ignore[list-item]
-            try:
-                await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
-            except asyncio.CancelledError:
-                if outcome.done():
-                    raise
-                self._task.cancel()  # The hook decides whether that ends it.
-        if (error := outcome.result()) is not None:
+        """Await a hook in the task, and raise what it raises.
+
+        The first cancellation is passed on, and the hook decides whether that ends it. A second one
+        ends the wait, because the hook may be waiting for the caller's task.
+        """
+        step = _Step(awaitable, concurrent.futures.Future())
+        ended = asyncio.wrap_future(step.outcome)
+        self._add(step)
+        try:
+            error = await asyncio.shield(ended)
+        except asyncio.CancelledError:
+            if step.outcome.done():
+                raise
+            self._cancel(step)
+            error = await asyncio.shield(ended)
+        if error is not None:
+            raise error
+
+    def wait_for(self, awaitable: Awaitable[object], check: Callable[[], object]) -> None:
+        """Do `run` for any other thread.
+
+        `check` is called now and then; an exception of it cancels the hook.
+
+        Raises:
+            UsageError: the program has closed its loop.
+        """
+        step = _Step(awaitable, concurrent.futures.Future())
+        self._post(partial(self._add, step))
+        try:
+            while not concurrent.futures.wait([step.outcome], _CHECK_S).done:
+                check()
+                if self._loop.is_closed() and not step.outcome.done():
+                    raise UsageError("the asyncio loop was closed before the hook had ended")
+        except BaseException:
+            if self._post(partial(self._cancel, step)):
+                concurrent.futures.wait([step.outcome], _CLEAN_UP_S)
+            raise
+        error = step.outcome.result()
+        if isinstance(error, asyncio.CancelledError):  # The caller itself is not cancelled.
+            raise concurrent.futures.CancelledError from error
+        if error is not None:
             raise error
 
     def close(self) -> None:
         """End the task after its steps. Any thread."""
-        if self._task is not None:
-            with contextlib.suppress(RuntimeError):  # The loop is closed.
-                self._task.get_loop().call_soon_threadsafe(self._steps.put_nowait, None)
+        self._post(self._close)
+
+    def _post(self, work: Callable[[], None]) -> bool:
+        """Have the loop do work; return False if the loop is closed."""
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(work)
+            return True
+        return False
+
+    def _close(self) -> None:
+        self._is_closed = True
+        self._changed.set()
+
+    def _add(self, step: _Step) -> None:
+        self._next = step
+        self._changed.set()
+        self._start_task_if_needed()
+
+    def _start_task_if_needed(self, _ended: object = None) -> None:
+        if self._next is not None and (self._task is None or self._task.done()):
+            self._task = self._loop.create_task(self._serve())
+            self._task.add_done_callback(self._start_task_if_needed)
+
+    def _cancel(self, step: _Step) -> None:
+        if self._next is step:
+            self._next = None
+            step.outcome.set_result(asyncio.CancelledError())
+        elif self._task is not None and not step.outcome.done():
+            self._task.cancel()
 
     async def _serve(self) -> None:
         while (step := await self._next_step()) is not None:
-            awaitable, outcome = step
             try:
-                await awaitable
-            except BaseException as exc:  # noqa: BLE001 - `run` raises it
-                outcome.set_result(exc)
+                await self._in_context(step.awaitable)
+            except BaseException as exc:  # noqa: BLE001 - `run` or `wait_for` raises it
+                step.outcome.set_result(exc)
             else:
-                outcome.set_result(None)
+                step.outcome.set_result(None)
 
     async def _next_step(self) -> _Step | None:
+        """Wait for a step; return None if the task must end."""
         try:
-            return await self._steps.get()
+            while self._next is None and not self._is_closed:
+                self._changed.clear()
+                await self._changed.wait()
         except asyncio.CancelledError as exc:
-            if self._on_cancel is not None:
-                await self._on_cancel(exc)
-            raise
+            if self._owner.on_cancel is not None:
+                await self._in_context(self._owner.on_cancel(exc))
+            return None
+        step = self._next
+        self._next = None
+        return step
+
+    @types.coroutine
+    def _in_context(self, awaitable: Awaitable[object]) -> Generator[object, object, None]:
+        """Await something, with each of its turns in the owner's context.
+
+        The task itself cannot have that context. Only one thread can be in a context, so a task
+        that was cancelled during a plain hook would never wake.
+        """
+
+        async def run() -> None:
+            await awaitable
+
+        coroutine = run()
+        turn: Callable[[], Any] = partial(coroutine.send, None)
+        while True:
+            try:
+                awaited = self._owner.call(turn)
+            except StopIteration:
+                return
+            try:
+                turn = partial(coroutine.send, (yield awaited))
+            except BaseException as exc:  # noqa: BLE001 - the hook gets it
+                turn = partial(coroutine.throw, exc)

@@ -8,6 +8,7 @@ import inspect
 import threading
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
+from typing import TYPE_CHECKING
 
 from libevrpc.errors import UsageError
 from libevrpc.observe.failures import get_logger
@@ -15,11 +16,14 @@ from libevrpc.server.hook_owner import Hook, HookOwner
 from libevrpc.server.slow_start import StartWatch
 from libevrpc.server.waiting import InterruptibleEvent, wait_until
 
+if TYPE_CHECKING:
+    import asyncio
+
 log = get_logger(__name__)
 
-WaitFor = Callable[[Awaitable[object], Callable[[], object]], object]
-"""See `ServerThreads.wait_for`."""
-_Steps = Generator[Awaitable[object], None, None]
+GetLoop = Callable[[], "asyncio.AbstractEventLoop"]
+"""See `ServerThreads.loop_to_wait_for`."""
+_Steps = Generator[tuple[HookOwner, Awaitable[object]], None, None]
 _LATE_START_S = 5.0
 """How long a stop waits for a start hook that runs on another thread, to stop its object too."""
 
@@ -65,22 +69,25 @@ class Hooks:
         """Add the owners of an object's hooks; the next `start` starts them."""
         self._waiting += owners
 
-    def start(self, wait_for: WaitFor, only: list[HookOwner] | None = None) -> None:
+    def start(self, get_loop: GetLoop, only: list[HookOwner] | None = None) -> None:
         """Run the start hooks that wait, or `only` these; raise what one of them raises.
 
         Raises:
             UsageError: the server was stopped meanwhile.
         """
         owners = self._waiting if only is None else only
+        check = self._check_interrupted if only is None else bool
         with contextlib.closing(self._starting(owners, on_this_loop=False)) as steps:
-            for result in steps:
-                wait_for(result, self._check_interrupted if only is None else bool)
+            for owner, result in steps:
+                owner.task_on(get_loop()).wait_for(result, check)
 
     async def start_async(self) -> None:
         """Do `start` on the running loop."""
+        import asyncio
+
         with contextlib.closing(self._starting(self._waiting, on_this_loop=True)) as steps:
-            for result in steps:
-                await result
+            for owner, result in steps:
+                await owner.task_on(asyncio.get_running_loop()).run(result)
 
     def _starting(self, owners: list[HookOwner], on_this_loop: bool) -> _Steps:
         watch = self.watch if owners is self._waiting else StartWatch()
@@ -111,12 +118,12 @@ class Hooks:
     ) -> _Steps:
         """Call a start hook, and yield what to await if it is async."""
         with owner.sharing_variables():
-            result = owner.context.run(partial(self._call, hook) if is_interruptible else hook)
+            result = owner.call(partial(self._call, hook) if is_interruptible else hook)
         if inspect.isawaitable(result):
             shares = on_this_loop or owner.shares_variables
             with owner.sharing_variables() if shares else contextlib.nullcontext():
                 try:
-                    yield owner.in_task(result)
+                    yield owner, result
                 except GeneratorExit:  # It has failed, or could not be awaited.
                     _close_unless_begun(result)
                     raise
@@ -145,7 +152,7 @@ class Hooks:
         if (first or again) and self._in_hook:
             raise StartInterrupted
 
-    def stop(self, wait_for: WaitFor) -> None:
+    def stop(self, get_loop: GetLoop) -> None:
         """Run the stop hooks, and log their exceptions. Once."""
         with self._changed:
             self._stopped = True
@@ -155,15 +162,14 @@ class Hooks:
 
         def run() -> None:
             IN_STOP_HOOK.set(self)
+            for owner in self._started:
+                owner.begin_stop()
             while left and not self.abandoned.is_set():
                 owner, hook = left[-1]
-                try:
-                    owner.inherit_variables()
-                    if inspect.isawaitable(result := owner.context.run(hook)):
-                        wait_for(owner.in_task(result), bool)
-                except BaseException:  # the other hooks must run all the same
-                    log.exception("stop hook failed hook=%s", owner.name_of(hook))
+                _run_stop_hook(owner, hook, get_loop)
                 left.pop()
+                if left and left[-1][0] is not owner:
+                    owner.close()
 
         if left:
             self._run_aside(partial(contextvars.copy_context().run, run))
@@ -191,6 +197,17 @@ class Hooks:
         wait_until(lambda: done.is_set() or self.abandoned.is_set(), [done, self.abandoned])
         if done.is_set():
             thread.join()
+
+
+def _run_stop_hook(owner: HookOwner, hook: Hook, get_loop: GetLoop) -> None:
+    """Run a stop hook to its end, and log its exception."""
+    result = None
+    try:
+        if inspect.isawaitable(result := owner.call(hook)):
+            owner.task_on(get_loop()).wait_for(result, bool)
+    except BaseException:  # the other hooks must run all the same
+        log.exception("stop hook failed hook=%s", owner.name_of(hook))
+        _close_unless_begun(result)
 
 
 def _close_unless_begun(result: object) -> None:

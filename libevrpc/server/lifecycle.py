@@ -168,7 +168,7 @@ class Lifecycle:
         """Run the start hooks; if one raises, stop the server and pass the exception on."""
         note_server_start()
         with self._stopping_on_error():
-            self._hooks.start(self._threads.wait_for)
+            self._hooks.start(self._threads.loop_to_wait_for)
 
     @contextlib.contextmanager
     def _stopping_on_error(self) -> Iterator[None]:
@@ -262,7 +262,7 @@ class Lifecycle:
         log.log(self.log_level, "stopped")
 
     def _run_stop_hooks(self) -> None:
-        self._hooks.stop(self._threads.wait_for)
+        self._hooks.stop(self._threads.loop_to_wait_for)
 
     async def stop_async(self, drain_s: float | None) -> None:
         """Stop the server on a thread of its own, and wait for that thread."""

@@ -93,7 +93,9 @@ async def _wait_in_steps(event: asyncio.Event) -> None:
 
     while not event.is_set():
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(event.wait(), _MISSED_SIGNAL_S)
+            # Before Python 3.12, `wait_for` makes a task, which the program might cancel.
+            async with asyncio.timeout(_MISSED_SIGNAL_S):
+                await event.wait()
 
 
 @contextlib.contextmanager

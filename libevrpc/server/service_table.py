@@ -126,7 +126,7 @@ class ServiceTable:
                 raise UsageError(f"service {service.name!r} is served already")
         starts_now = self._state.is_serving and not self._forks
         if hooks and starts_now:
-            self._hooks.start(self._threads.wait_for, hooks)
+            self._hooks.start(self._threads.loop_to_wait_for, hooks)
         for service in services:
             self.add(service.name, service.offer, service.entries)
         if hooks and not starts_now:

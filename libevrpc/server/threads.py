@@ -128,20 +128,35 @@ class ServerThreads:
                 if self._dispatch_thread is not None:  # Otherwise `start` does this.
                     process_settings.escape_asyncio_log(self)
 
-    def wait_for(self, awaitable: Awaitable[object], check: Callable[[], object] = bool) -> object:
-        """Return the result of an async hook or `ready_check`, which runs beside the handlers.
-
-        For `check`, see `CoroutineRunner.wait_for`.
+    def loop_to_wait_for(self) -> asyncio.AbstractEventLoop:
+        """Return the loop of the handlers, to a thread that will wait for a coroutine on it.
 
         Raises:
             UsageError: the caller is that loop, or the server has stopped.
         """
         self.start_runner()
-        if self.runner is None or self._ended or self.runner.is_current():
+        if self.runner is None or self._ended:
+            raise UsageError("the server has stopped")
+        if self.runner.is_current():
+            raise UsageError(
+                "an async hook needs the loop of the handlers: add its object on another thread"
+            )
+        return self.runner.loop
+
+    def wait_for(self, awaitable: Awaitable[object]) -> object:
+        """Return the result of an async `ready_check`, which runs beside the handlers.
+
+        Raises:
+            UsageError: see `loop_to_wait_for`.
+        """
+        from libevrpc.server.executors.coroutines import result_on  # loads asyncio
+
+        try:
+            loop = self.loop_to_wait_for()
+        except UsageError:
             getattr(awaitable, "close", bool)()  # or Python warns that it was never awaited
-            text = "an async hook needs the loop of the handlers: add its object on another thread"
-            raise UsageError("the server has stopped" if self._ended else text)
-        return self.runner.wait_for(awaitable, check)
+            raise
+        return result_on(loop, awaitable)
 
     def stop(
         self, drain_s: float, hurry: InterruptibleEvent, after_calls: Callable[[], object]

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from functools import partial
 
 from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall
 
-_CHECK_S = 0.1
 _CLEAN_UP_S = 1.0
-"""How long a stop waits for a handler or a hook that it has cancelled, before stop hooks run."""
+"""How long a stop waits for a handler that it has cancelled, before stop hooks run."""
 
 
 class CoroutineRunner:
@@ -79,33 +77,6 @@ class CoroutineRunner:
         """Cancel the task of a call."""
         with contextlib.suppress(RuntimeError):
             self.loop.call_soon_threadsafe(self._cancel, call)
-
-    def wait_for(self, awaitable: Awaitable[object], check: Callable[[], object]) -> object:
-        """Await something on the loop, and return its result. For any other thread.
-
-        `check` is called now and then; an exception of it cancels the wait.
-        """
-
-        async def run() -> tuple[object, BaseException | None]:
-            try:
-                return await awaitable, None
-            except (SystemExit, KeyboardInterrupt) as exc:  # asyncio would end the loop's run
-                return None, exc
-            finally:
-                ended.set()
-
-        ended = threading.Event()
-        future = asyncio.run_coroutine_threadsafe(run(), self.loop)
-        try:
-            while not concurrent.futures.wait([future], _CHECK_S).done and not future.done():
-                check()
-            result, error = future.result()
-        finally:
-            if future.cancel():
-                ended.wait(_CLEAN_UP_S)
-        if error is not None:
-            raise error
-        return result
 
     def finish(self, timeout_s: float) -> None:
         """Wait until the handlers have ended, and cancel the others. For any other thread."""
@@ -175,6 +146,21 @@ class CoroutineRunner:
     def _cancel(self, call: ServerCall) -> None:
         if call.started_s and call in self.tasks:  # one that starts later finds its call ended
             self.tasks[call].cancel()
+
+
+def result_on(loop: asyncio.AbstractEventLoop, awaitable: Awaitable[object]) -> object:
+    """Await something on a loop, and return its result. For any other thread."""
+
+    async def run() -> tuple[object, BaseException | None]:
+        try:
+            return await awaitable, None
+        except (SystemExit, KeyboardInterrupt) as exc:  # asyncio would end the loop's run
+            return None, exc
+
+    result, error = asyncio.run_coroutine_threadsafe(run(), loop).result()
+    if error is not None:
+        raise error
+    return result
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
