@@ -30,6 +30,9 @@ Lifespan = _Manager | Callable[[], object]
 """A context manager, a function that returns one, or a generator function that yields once."""
 _UNSET = object()
 
+IN_STOP_HOOK: contextvars.ContextVar[object] = contextvars.ContextVar("libevrpc_hook", default=None)
+"""The `Hooks` whose stop hook runs in this context."""
+
 
 class HookOwner:
     """The start and stop hooks of the server or of a served object.
@@ -92,6 +95,10 @@ class HookOwner:
         """Note that the server begins to run its stop hooks, in the caller's context."""
         self.inherit_variables()
         self.is_stopping = True
+
+    def is_caller_a_stop_hook(self) -> bool:
+        """Return True in a stop hook of this server, and in the tasks that it starts."""
+        return self.is_stopping and IN_STOP_HOOK.get() is self._context.get(IN_STOP_HOOK)
 
     def task_on(self, loop: asyncio.AbstractEventLoop) -> HookTask:
         """Return the task of the async hooks."""

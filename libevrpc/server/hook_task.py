@@ -11,9 +11,10 @@ import asyncio
 import concurrent.futures
 import contextlib
 import types
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, Self
 
 from libevrpc.errors import UsageError
 
@@ -31,6 +32,9 @@ class TaskOwner(Protocol):
 
     on_cancel: Callable[[BaseException], Awaitable[object]] | None
 
+    def is_caller_a_stop_hook(self) -> bool:
+        """Return True in a stop hook of the owner's server, and in the tasks that it starts."""
+
     def call(self, function: Callable[[], object]) -> object:
         """Call a function in the context of the hooks."""
 
@@ -40,6 +44,62 @@ class _Step(NamedTuple):
 
     awaitable: Awaitable[object]
     outcome: concurrent.futures.Future[BaseException | None]
+
+
+class _Task(asyncio.Task[None]):
+    """Keeps hooks from waiting for each other's tasks for ever.
+
+    A task that waits for its stop hook cannot end before the running stop hook does. If that hook
+    awaits it all the same, this counts as a cancellation.
+
+    A lifespan is then left while that hook waits for it, so it must not wait for the hook in turn.
+
+    Attributes:
+        is_idle: it waits for a step.
+        is_leaving: it runs `on_cancel`.
+    """
+
+    def __init__(
+        self,
+        coroutine: Coroutine[object, object, None],
+        owner: TaskOwner,
+        on_done: Callable[[object], None],
+    ) -> None:
+        super().__init__(coroutine)
+        super().add_done_callback(on_done)
+        self._owner = owner
+        self.is_idle = False
+        self.is_leaving = False
+
+    def __await__(self) -> Generator[Any, None, None]:
+        # asyncio adds its callback only afterwards, outside of the hook and of its context.
+        self._note_waiter()
+        return super().__await__()
+
+    def add_done_callback(
+        self, callback: Callable[[Self], object], /, *, context: Context | None = None
+    ) -> None:
+        """Add a callback, as `gather` and `wait` do."""
+        self._note_waiter()
+        super().add_done_callback(callback, context=copy_context() if context is None else context)
+
+    def cancel(self, msg: object = None) -> bool:
+        """Cancel the task, unless the caller is a lifespan for which it may be waiting."""
+        return not self._may_wait_for_caller() and super().cancel(msg)
+
+    def _note_waiter(self) -> None:
+        if self._may_wait_for_caller():
+            raise UsageError(
+                "a lifespan whose task has been cancelled or awaited cannot await another hook's"
+                " task, which may be waiting for it: await only the tasks that it has started"
+            )
+        if self.is_idle and self._owner.is_caller_a_stop_hook():
+            self.cancel()
+
+    def _may_wait_for_caller(self) -> bool:
+        caller = asyncio.current_task(self.get_loop())
+        is_busy = not (self.is_idle or self.done() or self is caller)
+        return is_busy and isinstance(caller, _Task) and caller.is_leaving
 
 
 class HookTask:
@@ -55,7 +115,7 @@ class HookTask:
         self._next: _Step | None = None
         self._is_closed = False
         self._changed = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
+        self._task: _Task | None = None
 
     async def run(self, awaitable: Awaitable[object]) -> None:
         """Await a hook in the task, and raise what it raises.
@@ -123,8 +183,7 @@ class HookTask:
 
     def _start_task_if_needed(self, _ended: object = None) -> None:
         if self._next is not None and (self._task is None or self._task.done()):
-            self._task = self._loop.create_task(self._serve())
-            self._task.add_done_callback(self._start_task_if_needed)
+            self._task = _Task(self._serve(), self._owner, self._start_task_if_needed)
 
     def _cancel(self, step: _Step) -> None:
         if self._next is step:
@@ -144,11 +203,17 @@ class HookTask:
 
     async def _next_step(self) -> _Step | None:
         """Wait for a step; return None if the task must end."""
+        task = self._task
+        assert task is not None
         try:
             while self._next is None and not self._is_closed:
                 self._changed.clear()
+                task.is_idle = True
                 await self._changed.wait()
+                task.is_idle = False
         except asyncio.CancelledError as exc:
+            task.is_idle = False
+            task.is_leaving = True
             if self._owner.on_cancel is not None:
                 await self._in_context(self._owner.on_cancel(exc))
             return None

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from libevrpc.errors import UsageError
 from libevrpc.observe.failures import get_logger
-from libevrpc.server.hook_owner import Hook, HookOwner
+from libevrpc.server.hook_owner import IN_STOP_HOOK, Hook, HookOwner
 from libevrpc.server.slow_start import StartWatch
 from libevrpc.server.waiting import InterruptibleEvent, wait_until
 
@@ -26,9 +26,6 @@ GetLoop = Callable[[], "asyncio.AbstractEventLoop"]
 _Steps = Generator[tuple[HookOwner, Awaitable[object]], None, None]
 _LATE_START_S = 5.0
 """How long a stop waits for a start hook that runs on another thread, to stop its object too."""
-
-IN_STOP_HOOK: contextvars.ContextVar[object] = contextvars.ContextVar("libevrpc_hook", default=None)
-"""The `Hooks` whose stop hook runs in this context."""
 
 
 class StartInterrupted(KeyboardInterrupt):

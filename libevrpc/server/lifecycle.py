@@ -17,7 +17,8 @@ from libevrpc.net.listener import unbind
 from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.dispatch_thread import SharedPort
-from libevrpc.server.hooks import IN_STOP_HOOK, Hooks
+from libevrpc.server.hook_owner import IN_STOP_HOOK
+from libevrpc.server.hooks import Hooks
 from libevrpc.server.membership.membership import Membership
 from libevrpc.server.monitoring.totals import Totals, read_totals
 from libevrpc.server.ports import Ports, Sockets, bound_addresses

@@ -40,6 +40,20 @@ async def cancel_and_gather():
     await asyncio.gather(*others())  # No task of the server may raise here.
 
 
+async def gather():
+    await asyncio.gather(*others())
+
+
+async def wait():
+    if others():
+        await asyncio.wait(others())
+
+
+async def await_each():
+    for task in others():
+        await task
+
+
 class Owner:
     """Notes its events, and does `work` when it stops."""
 
@@ -161,7 +175,7 @@ WAYS = [
     by_run_async,
     as_grpc_aio,
 ]
-WORKS = [cancel, cancel_and_gather]
+WORKS = [cancel, cancel_and_gather, gather, wait, await_each]
 
 
 @pytest.mark.parametrize("serve", WAYS)
@@ -184,7 +198,7 @@ def test_all_owners_stop_when_one_ends_the_other_tasks(kind, work, serve, caplog
     assert (sorted(events), caplog.text) == (sorted(["Lifespan", "Pair", kind.__name__]), "")
 
 
-@pytest.mark.parametrize("work", [cancel_and_gather])
+@pytest.mark.parametrize("work", [cancel_and_gather, gather])
 def test_the_owners_stop_in_any_order_of_their_kinds(work, caplog):
     for kinds in itertools.permutations([StartOnly, StopOnly, Pair, Lifespan]):
         events = []
@@ -194,7 +208,7 @@ def test_the_owners_stop_in_any_order_of_their_kinds(work, caplog):
         assert ([each for each in events if each != "Lifespan"], caplog.text) == (hooks, "")
 
 
-@pytest.mark.parametrize("work", [cancel_and_gather])
+@pytest.mark.parametrize("work", [cancel_and_gather, gather])
 def test_a_plain_stop_hook_may_end_the_tasks_from_its_thread(work, caplog):
     class Mixed(Owner):
         @on_start
@@ -217,6 +231,43 @@ def test_a_lifespan_that_fails_after_a_stop_hook_has_cancelled_it_is_logged(capl
     assert events == ["Pair"]
     assert "stop hook failed hook=Lifespan.live" in caplog.text
     assert "no database" in caplog.text
+
+
+@pytest.mark.parametrize("work", [cancel_and_gather, gather, wait, await_each])
+def test_a_lifespan_that_is_left_early_cannot_await_the_hook_that_awaits_it(work, caplog):
+    on_its_own_loop([Lifespan(outer := [], work), Lifespan(inner := [], work)])
+    assert (outer, inner) == ([], ["Lifespan"])
+    assert "UsageError: a lifespan whose task has been cancelled" in caplog.text
+
+
+def test_a_lifespan_that_is_left_early_does_not_cancel_the_running_hook(caplog):
+    on_its_own_loop([Lifespan(events := [], cancel), Pair(events, gather)])
+    assert (events, caplog.text) == (["Lifespan", "Pair"], "")
+
+
+def test_a_done_callback_from_outside_of_the_stop_hooks_ends_no_lifespan():
+    class Watched(Owner):
+        @lifespan
+        async def live(self):
+            watching = asyncio.create_task(self._watch(asyncio.current_task()))
+            yield
+            await watching
+            await self._close()
+
+        async def _watch(self, host):
+            await stopping.wait()
+            host.add_done_callback(bool)  # anyio does this when a task of a group uses a thread.
+            await asyncio.sleep(0)
+            events.append(host.cancelling())
+            watched.set()
+
+    async def let_it_watch():
+        stopping.set()
+        await watched.wait()
+
+    events, stopping, watched = [], asyncio.Event(), asyncio.Event()
+    on_its_own_loop([Watched(events), Pair(events, let_it_watch)])
+    assert events == [0, "Pair", "Watched"]
 
 
 @pytest.mark.parametrize("who", ["handler", "start hook"])
