@@ -223,6 +223,16 @@ def test_a_plain_stop_hook_may_end_the_tasks_from_its_thread(work, caplog):
     assert (events, caplog.text) == (["Mixed"], "")
 
 
+def test_the_stop_waits_for_a_lifespan_that_a_stop_hook_has_cancelled():
+    async def take_many_turns():
+        for _ in range(100):
+            await asyncio.to_thread(bool)
+
+    events = []
+    on_its_own_loop([StopOnly(events), Lifespan(events, take_many_turns), Pair([], cancel)])
+    assert events == ["Lifespan", "StopOnly"]
+
+
 def test_a_lifespan_that_fails_after_a_stop_hook_has_cancelled_it_is_logged(caplog):
     async def fail():
         raise OSError("no database")
@@ -256,7 +266,7 @@ def test_a_done_callback_from_outside_of_the_stop_hooks_ends_no_lifespan():
 
         async def _watch(self, host):
             await stopping.wait()
-            host.add_done_callback(bool)  # anyio does this when a task of a group uses a thread.
+            host.add_done_callback(bool)  # anyio does this to end its workers.
             await asyncio.sleep(0)
             events.append(host.cancelling())
             watched.set()
