@@ -58,7 +58,8 @@ class Rung:
 
     Attributes:
         features: words, separated by blanks.
-        rival: the grpcio rung that does the same work; for an array the rung with its bytes.
+        rival: the grpcio rung that does the same work; for an array the rung with its bytes, and
+            for a Pydantic model FastAPI.
         server, client: keys of `SERVERS` and `CLIENTS`. A `drop-in` is of `libevrpc.grpc`, and
             `rust` is the server of pygrpc-native.
         streams: so many are open at once, and the cost is that of one; 0: the rung makes calls.
@@ -168,12 +169,18 @@ BESIDE_RUST = {
 }
 TYPED = {
     "fastapi": Rung("that dataclass by FastAPI and httpx", server="fastapi", client="httpx"),
+    "pydantic": Rung(
+        "typed service, a Pydantic order of 200 lines each way", "typed model", "fastapi-pydantic"
+    ),
+    "fastapi-pydantic": Rung(
+        "that order by FastAPI and httpx", "model", "fastapi-pydantic", "fastapi", "httpx"
+    ),
     "proxy-bytes": Rung("typed service, --bytes as bytes", "typed bytes", "proxy-bytes"),
     "proxy-array": Rung("the same as a numpy array of float32", "typed array", "proxy-bytes"),
 }
 RUNGS = FEATURES | GRPC | OPEN_STREAMS | NEW_CHANNELS | BESIDE_RUST | TYPED
 SETS = {
-    "typed": ["dataclass", "proxy", "proxy-timeout", "fastapi"],
+    "typed": ["dataclass", "proxy", "proxy-timeout", "fastapi", "pydantic"],
     "features": [*FEATURES, "grpc-in", "grpc-out"],
     "grpc": [*GRPC],
     "streams": [*OPEN_STREAMS],
@@ -229,6 +236,15 @@ def shared_settings(rung: Rung) -> dict[str, Any]:
     return settings
 
 
+def echoed_type(rung: Rung) -> Any:
+    """Return the type of the value that a typed service or FastAPI echoes."""
+    if "model" in rung:
+        return importlib.import_module("orders").FullOrder
+    if "array" in rung:
+        return importlib.import_module("numpy").ndarray
+    return bytes if "bytes" in rung else Order
+
+
 def typed_shop(rung: Rung) -> Any:
     """Return a typed service that echoes the value of a rung."""
     from libevrpc import service
@@ -236,8 +252,7 @@ def typed_shop(rung: Rung) -> Any:
     def echo(self: object, value: Any) -> Any:
         return value
 
-    kind = importlib.import_module("numpy").ndarray if "array" in rung else Order
-    echo.__annotations__ = dict.fromkeys(("value", "return"), bytes if "bytes" in rung else kind)
+    echo.__annotations__ = dict.fromkeys(("value", "return"), echoed_type(rung))
     return service(type("Shop", (), {"echo": echo}))
 
 
@@ -380,9 +395,10 @@ def fastapi_server(rung: Rung, registry: str, stack: ExitStack) -> str:
     import uvicorn
     from fastapi import FastAPI
 
-    async def order(order: Order) -> Order:
+    async def order(order: Any) -> Any:
         return order
 
+    order.__annotations__ = dict.fromkeys(("order", "return"), echoed_type(rung))
     (app := FastAPI()).post("/order")(order)
     sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     sock.bind(("127.0.0.1", 0))
@@ -525,9 +541,24 @@ def object_load(rung: Rung, client: Any, work: Work) -> Load:
     return one_by_one if in_flight == 1 else batched
 
 
+def model_load(echo: Callable[[Any], Any]) -> Load:
+    """Return the load that echoes the Pydantic order, one call at a time."""
+    from orders import new_order
+
+    order = new_order()
+
+    def load(count: int) -> None:
+        for _ in range(count):
+            assert echo(order).is_echo_of(order)
+
+    return load
+
+
 def proxy_load(rung: Rung, client: Any, work: Work) -> Load:
     """Return the load for the typed service, one call at a time."""
     shop = client.proxy(typed_shop(rung), **{"timeout_s": 2.0} if "timeout" in rung else {})
+    if "model" in rung:
+        return model_load(shop.echo)
     value: Any = work.text.encode() if "bytes" in rung else Order(work.text, 3, 1.5)
     if "array" in rung:
         value = importlib.import_module("numpy").ones(len(work.text) // 4, "float32")
@@ -544,7 +575,7 @@ def proxy_load(rung: Rung, client: Any, work: Work) -> Load:
 
 
 def httpx_client(rung: Rung, target: str, work: Work) -> Load:
-    """Return the load by httpx on a kept connection; the reply is not validated."""
+    """Return the load by httpx on a kept connection; only a Pydantic reply is validated."""
     import httpx
 
     client, value = (
@@ -556,7 +587,12 @@ def httpx_client(rung: Rung, target: str, work: Work) -> Load:
         for _ in range(count):
             assert Order(**client.post("/order", json=vars(value)).json()) == value
 
-    return load
+    def echo_model(order: Any) -> Any:
+        headers = {"content-type": "application/json"}
+        reply = client.post("/order", content=order.model_dump_json(), headers=headers)
+        return order.model_validate_json(reply.content)
+
+    return model_load(echo_model) if "model" in rung else load
 
 
 def channels_load(rung: Rung, connect: Callable[[], tuple[Any, Any]], work: Work) -> Load:

@@ -36,13 +36,14 @@ def test_peers_are_measured_and_drawn(tmp_path) -> None:
 
 @pytest.mark.live
 @pytest.mark.slow
-def test_the_ladder_compares_rungs_with_grpcio() -> None:
+def test_the_ladder_compares_rungs_with_their_rivals() -> None:
     command = [sys.executable, str(TOOLS / "bench" / "ladder.py"), "--rounds", "1", "--bytes", "99"]
-    chosen = ["production-one", "grpc-out-aio-500"]
+    chosen = ["production-one", "grpc-out-aio-500", "pydantic"]
     run = subprocess.run(
         [*command, "--rungs", ",".join(chosen)], capture_output=True, timeout=PATIENT_S
     )
     assert run.returncode == 0, run.stderr
     rungs = json.loads(run.stdout.splitlines()[-1])["rungs"]
-    assert set(rungs) == {*chosen, "bare", "grpcio", "grpcio-production", "grpcio-aio-500"}
+    rivals = {"grpcio", "grpcio-production", "grpcio-aio-500", "fastapi-pydantic"}
+    assert set(rungs) == {*chosen, "bare", *rivals}
     assert all(each[side]["cost"] > 0 for each in rungs.values() for side in ("server", "client"))
