@@ -64,7 +64,8 @@ def batched(
     batch of the method at a time. The handler may be plain or async, and has no controller.
 
     An exception in the place of a result fails only that call. One that the handler raises fails
-    all calls of its batch, unless the handler is `idempotent`.
+    all calls of its batch, unless the handler is `idempotent`. If there are several, only the log
+    gets its text, except for an `RpcError` or a declared exception.
 
     Args:
         size_max: the most items in a batch, up to 65,536.
@@ -124,17 +125,14 @@ def _for_one_item(handler: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def results_of(returned: Any, count: int) -> list[Any]:
-    """Return what a handler has returned for so many items as a list.
-
-    Raises:
-        TypeError: it is not one result for each of them.
-    """
+    """Return a handler's results as a list; a TypeError for each item unless they are so many."""
     if isinstance(returned, str | bytes | Mapping | Set) or not hasattr(returned, "__len__"):
         kind = with_article(type(returned).__name__)
-        raise TypeError(f"a batched handler returns a list, not {kind}")
+        return [TypeError(f"a batched handler returns a list, not {kind}")] * count
     results = list(returned)
     if len(results) != count:
-        raise TypeError(f"the handler has returned {len(results)} results for {count} items")
+        text = f"the handler has returned {len(results)} results for {count} items"
+        return [TypeError(text)] * count
     return results
 
 

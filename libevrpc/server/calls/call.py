@@ -68,6 +68,7 @@ from libevrpc.protocols.events import Request
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.controller import EndHooks, ServerController, controlled_by
 from libevrpc.server.calls.stop_notice import StopNotice
+from libevrpc.server.calls.withheld import is_withheld
 from libevrpc.server.processes.forks import end_child
 from libevrpc.server.services.methods import MethodEntry
 
@@ -568,7 +569,8 @@ class ServerCall(CallCore):
                 text = f"reply or its metadata cannot be sent: {_described(exc)}"
                 error = RpcError(StatusCode.INTERNAL, text, errno=Errno.BAD_RESPONSE)
             else:
-                log.error("handler failed method=%s", self.entry.label, exc_info=exc)
+                if not is_withheld(exc):
+                    log.error("handler failed method=%s", self.entry.label, exc_info=exc)
                 text = (controller.details() if controller else "") or _described(exc)
                 error = RpcError(StatusCode.UNKNOWN, text, errno=Errno.INTERNAL)
             fields = dict(error.details)

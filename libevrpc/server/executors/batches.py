@@ -22,10 +22,11 @@ from libevrpc.call.batched import ONE_PARAMETER, Batching, results_of
 from libevrpc.call.interception import is_async
 from libevrpc.clock import monotonic_s
 from libevrpc.encoding.hints import BATCHED_MARK, is_batched, signature_of
-from libevrpc.errors import UsageError
-from libevrpc.observe.failures import get_logger
+from libevrpc.errors import RpcError, UsageError
+from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.observe.throttle import Throttle
 from libevrpc.server.calls.call import ServerCall, running_call
+from libevrpc.server.calls.withheld import withheld
 from libevrpc.server.executors.workers import WorkerPool
 
 if TYPE_CHECKING:
@@ -49,15 +50,27 @@ class _Item:
     call: ServerCall
     resume: Callable[[Any], object] = bool
     traceback: TracebackType | None = None  # of its exception, before any call has raised that
+    shares_error: bool = False  # the handler has raised that exception for several items
 
     def __await__(self) -> Generator[_Item, Any, Any]:
         return self.returned((yield self))
 
     def returned(self, result: Any) -> Any:
         """Return the result, or raise it without the frames of other calls that share it."""
-        if isinstance(result, BaseException):
-            raise result.with_traceback(self.traceback)
-        return result
+        if not isinstance(result, BaseException):
+            return result
+        entry = self.call.entry
+        if self.shares_error and not isinstance(result, (RpcError, *entry.declared_kinds)):
+            log_failure(log, "handler failed method=%s", entry.label, error=result)
+            raise withheld(result)
+        raise result.with_traceback(self.traceback)
+
+
+def _failed(batch: list[_Item], error: BaseException) -> list[Any]:
+    """Return the results of a batch whose handler has raised an exception."""
+    for item in batch:
+        item.shares_error = len(batch) > 1
+    return [error] * len(batch)
 
 
 def _resume_all(batch: list[_Item], results: list[Any]) -> None:
@@ -124,17 +137,17 @@ class _Batcher:
                 returned = await returned
         except Exception as exc:  # noqa: BLE001 - the calls get it, or it is logged
             if len(batch) == 1 or not self.batching.idempotent:
-                return [exc] * len(batch)
+                return _failed(batch, exc)
             if self._warnings.due(monotonic_s()):
                 text = "batch failed, so its %d items run again alone method=%s: %r"
                 log.warning(text, len(batch), batch[0].call.entry.label, exc)
         except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the thread
-            return [exc] * len(batch)
+            return _failed(batch, exc)
         else:
             try:
                 return results_of(returned, len(batch))
             except Exception as exc:  # noqa: BLE001 - the calls get it
-                return [exc] * len(batch)
+                return _failed(batch, exc)
         # A call that has ended meanwhile drops its result.
         return [None if item.call.ended else (await self._results([item]))[0] for item in batch]
 

@@ -43,6 +43,7 @@ class MethodEntry:
         handler: takes the arguments, and the controller if `takes_controller`.
         around: runs the handler within interceptors, streams or a task; see `chain.compose`.
         declared: returns the error for an exception that its service declares; see `sent_for`.
+        declared_kinds: the classes of those exceptions.
         is_async, streams: the kind of its handler.
         batcher: the `WorkerBatcher` of a plain handler that is batched.
         callers: identities that may call it; None: all.
@@ -67,6 +68,7 @@ class MethodEntry:
         "callers",
         "calls",
         "declared",
+        "declared_kinds",
         "decode",
         "encode",
         "fast",
@@ -115,6 +117,7 @@ class MethodEntry:
             self.encode = lambda each, kind: b"" if each is END_OF_STREAM else encode(each, kind)
         self.around: Callable[[Any, Any], Any] | None = None
         self.declared: Callable[[BaseException], BaseException] | None = None
+        self.declared_kinds: tuple[type, ...] = ()
         self.batcher = batcher
         self.callers: frozenset[str] | None = None
         self.limiter: Limiter | None = None

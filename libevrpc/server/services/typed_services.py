@@ -55,6 +55,7 @@ def typed_service(
             declared = f"{name}.{key}{method.shown_signature()}"
             raise UsageError(f"{kind}.{key} does not fit {declared}: {exc}") from None
         entry.declared = contract.errors.sent
+        entry.declared_kinds = tuple(contract.errors.by_class)
         entries.append(entry)
     return _offer(name, contract), entries
 

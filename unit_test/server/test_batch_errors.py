@@ -1,0 +1,152 @@
+"""An unexpected exception of a batch shows no caller the data of another."""
+
+import json
+import subprocess
+import traceback
+
+import pydantic
+import pytest
+
+import libevrpc
+from libevrpc import RpcError, StatusCode, batched, testing
+
+pytestmark = pytest.mark.virtual
+SECRET = "the first caller's secret"
+
+
+class DeclaredError(Exception):
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+def model(kind, run, **options):
+    """Return a service whose batches of two call `run`."""
+
+    def plain(self, text: list[str]) -> list[str]:
+        return run(text)
+
+    async def awaited(self, text: list[str]) -> list[str]:
+        return run(text)
+
+    method = batched(size_max=2, wait_s=1, **options)(plain if kind == "plain" else awaited)
+    return libevrpc.service(errors=[DeclaredError])(type("Model", (), {"run": method}))()
+
+
+@pytest.fixture(params=["plain", "async"])
+def kind(request):
+    return request.param
+
+
+def raising(error):
+    def run(texts):
+        raise error
+
+    return run
+
+
+def errors_of(served, method="Model.run", texts=(SECRET, "1.5")):
+    futures = [served.client.future(method, each, timeout_s=60) for each in texts]
+    return [each.exception() for each in futures]
+
+
+def as_numbers(texts):
+    return [str(float(each)) for each in texts]
+
+
+def test_status_and_type_stay_and_the_text_goes_to_the_log(kind, caplog):
+    with testing.serve(model(kind, as_numbers)) as served:
+        errors = errors_of(served)
+        [alone] = errors_of(served, texts=["alone"])
+    for error in errors:
+        assert (error.code, error.errno, error.details) == (alone.code, alone.errno, alone.details)
+        assert error.text.startswith("ValueError: ")
+        assert "log" in error.text
+        assert SECRET not in error.text
+    assert "'alone'" in alone.text
+    assert [SECRET in each.exc_text for each in caplog.records] == [True, True, False]
+
+
+class FinalError(LookupError):
+    def __init_subclass__(cls):
+        raise TypeError("it is final")
+
+    def __str__(self):
+        return self.text
+
+
+def chained():
+    error = RuntimeError("failed")
+    error.__cause__ = ValueError(SECRET)
+    error.add_note(SECRET)
+    return error
+
+
+def caught(function, *arguments):
+    with pytest.raises(Exception) as found:  # noqa: PT011 - each caller has another class
+        function(*arguments)
+    return found.value
+
+
+@pytest.mark.parametrize(
+    ("make", "base"),
+    [
+        (lambda: KeyError(SECRET), None),
+        (lambda: FileNotFoundError(2, "no such file", SECRET), None),
+        (lambda: SystemExit(SECRET), None),
+        (chained, None),
+        (lambda: caught(json.loads, SECRET), None),
+        (lambda: caught((SECRET + "é").encode, "ascii"), None),
+        (lambda: subprocess.CalledProcessError(1, SECRET), None),
+        (lambda: ExceptionGroup(SECRET, [ValueError(SECRET)]), None),
+        (lambda: FinalError(SECRET), LookupError),
+        (lambda: caught(pydantic.TypeAdapter(int).validate_python, SECRET), ValueError),
+    ],
+)
+def test_an_interceptor_sees_the_class_and_none_of_the_data(kind, caplog, make, base):
+    original = make()
+    seen = []
+
+    def convert(call):
+        try:
+            yield
+        except BaseException as error:
+            seen.append(error)
+            text = f"{error} {error.args} {vars(error)} {traceback.format_exc()}"
+            raise RpcError(StatusCode.ABORTED, text) from None
+
+    with testing.serve(model(kind, raising(original)), interceptors=[convert]) as served:
+        for error in errors_of(served):
+            assert error.code is StatusCode.ABORTED
+            assert SECRET not in error.text
+    assert len(seen) == 2
+    for error in seen:
+        assert isinstance(error, base or type(original))
+        assert type(error).__name__ == type(original).__name__
+        assert (error.__cause__, error.__context__) == (None, None)
+    assert [each.exc_info[1] for each in caplog.records] == [original] * 2
+
+
+def test_the_text_is_also_withheld_if_the_list_fails_when_it_is_read(kind):
+    class Lazy(list):
+        def __iter__(self):
+            raise ValueError(SECRET)
+
+    with testing.serve(model(kind, Lazy)) as served:
+        assert [SECRET in each.text for each in errors_of(served)] == [False, False]
+
+
+@pytest.mark.parametrize(
+    ("run", "options", "words"),
+    [
+        (raising(RpcError(StatusCode.ABORTED, "for all")), {}, ["for all"] * 2),
+        (raising(DeclaredError("for all")), {}, ["for all"] * 2),
+        (lambda texts: list(map(ValueError, texts)), {}, [SECRET, "1.5"]),
+        (lambda texts: [texts[0]], {}, ["1 results for 2 items"] * 2),
+        (lambda texts: [int(each) for each in texts], {"idempotent": True}, [SECRET, "1.5"]),
+    ],
+)
+def test_other_errors_keep_their_text(kind, run, options, words):
+    with testing.serve(model(kind, run, **options)) as served:
+        for error, wanted in zip(errors_of(served), words, strict=True):
+            assert wanted in error.text
