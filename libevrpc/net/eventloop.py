@@ -6,11 +6,13 @@ the thread that runs the loop: its own, or one to which it was handed over (see 
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
 from threading import get_ident
+from typing import TYPE_CHECKING
 
 from libevrpc.clock import monotonic_s
 from libevrpc.net.poller import Poller, Watched, new_poll_set
@@ -18,6 +20,9 @@ from libevrpc.net.timers import Timer, TimerHeap
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.system import system
 from libevrpc.system.polling import READ, Epoll, duplicate_epoll
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 log = get_logger(__name__)
 
@@ -40,6 +45,20 @@ def on_any_loop() -> bool:
     """Return True on a thread that runs a loop now, and so must not block. Ask before blocking."""
     thread = get_ident()
     return thread in LOOP_THREADS and LOOP_THREADS[thread].owner == thread
+
+
+def running_asyncio_loop() -> AbstractEventLoop | None:
+    """Return the asyncio loop that this thread runs now, if there is one."""
+    asyncio = sys.modules.get("asyncio")  # A server without async handlers does not import it.
+    try:
+        return None if asyncio is None else asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def may_block() -> bool:
+    """Return False on a thread that runs an event loop, ours or asyncio's."""
+    return not on_any_loop() and running_asyncio_loop() is None
 
 
 class EventLoop:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
@@ -11,7 +10,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 from libevrpc.config.settings import ServerSettings
 from libevrpc.encoding.protobufs import JsonRules
 from libevrpc.errors import UsageError
-from libevrpc.net.eventloop import on_any_loop
+from libevrpc.net.eventloop import may_block
 from libevrpc.server.calls.internal import internal_entries
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.hook_owner import owners_of
@@ -170,7 +169,7 @@ class ServiceTable:
                 return
             self._leaving.add(name)
         try:
-            if _may_block():
+            if may_block():
                 self._wait_until_unused(name)
         finally:
             with self._state.change_lock:
@@ -190,17 +189,3 @@ class ServiceTable:
         self.methods = methods
         for thread in self._threads.pool:
             thread.calls.methods = methods  # A loop sees either the old table or the new one.
-
-
-def _may_block() -> bool:
-    """Return False on a thread that runs an event loop, ours or asyncio's."""
-    if on_any_loop():
-        return False
-    asyncio = sys.modules.get("asyncio")  # A server without async handlers does not import it.
-    if asyncio is None:
-        return True
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return True
-    return False
