@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence, Set
+from contextvars import ContextVar
 from dataclasses import dataclass
+from inspect import Signature
 from typing import Any, Protocol, TypeVar, overload
 
 from libevrpc.call.interception import is_async, is_generator
 from libevrpc.encoding.hints import BATCHED_MARK, signature_of
 from libevrpc.errors import UsageError, with_article
+from libevrpc.system import system
 
 _Self = TypeVar("_Self")
 _Item = TypeVar("_Item")
@@ -30,6 +33,30 @@ class Batching:
     idempotent: bool
     handler: Callable[..., Any]
     method: Callable[..., Any]
+
+    def run_alone(self, owner: Sequence[object], item: Any) -> Any:
+        """Run a plain handler for one item; `owner` has its `self` or `cls`, if it takes one."""
+        return _raised(results_of(self.handler(*owner, [item]), 1)[0])
+
+    async def run_alone_async(self, owner: Sequence[object], item: Any) -> Any:
+        """Do `run_alone` for an async handler."""
+        return _raised(results_of(await self.handler(*owner, [item]), 1)[0])
+
+
+class BatchJoiner(Protocol):
+    """What a server does with its handlers' own calls of batched methods."""
+
+    def result_of(self, batching: Batching, owner: Sequence[object], value: Any) -> Any:
+        """Add an item to the batches of a plain handler, and return its result or raise it."""
+
+    async def result_of_async(self, batching: Batching, owner: Sequence[object], value: Any) -> Any:
+        """Do `result_of` for an async handler."""
+
+
+OWN_CALLS: ContextVar[BatchJoiner | None] = ContextVar("libevrpc_own_calls", default=None)
+"""Set in the context of each call and each batch that a server runs."""
+# A child that a handler forks would wait for batches that only its parent runs.
+system.after_fork(lambda: OWN_CALLS.set(None))
 
 
 class _Decorator(Protocol):
@@ -63,6 +90,9 @@ def batched(
     Callers see a method for one item, with the item types of the two lists. Each process runs one
     batch of the method at a time. The handler may be plain or async, and has no controller.
 
+    A handler's own calls of the method join its batches. Outside a served call, or within its own
+    batch, the method runs directly.
+
     An exception in the place of a result fails only that call. One that the handler raises fails
     all calls of its batch, unless the handler is `idempotent`. If there are several, only the log
     gets its text, except for an `RpcError` or a declared exception.
@@ -88,15 +118,30 @@ def batched(
         raise UsageError(f"key = {key!r}: pass a function of one item")
 
     def decorate(handler: Callable[..., Any]) -> Any:
-        method = _for_one_item(handler)
-        setattr(method, BATCHED_MARK, Batching(size_max, wait_s, key, idempotent, handler, method))
+        signature = _checked_signature(handler)
+
+        def plain(*arguments: Any, **keywords: Any) -> Any:
+            *owner, item = signature.bind(*arguments, **keywords).args
+            if (joiner := OWN_CALLS.get()) is None:
+                return batching.run_alone(owner, item)
+            return joiner.result_of(batching, owner, item)
+
+        async def awaited(*arguments: Any, **keywords: Any) -> Any:
+            *owner, item = signature.bind(*arguments, **keywords).args
+            if (joiner := OWN_CALLS.get()) is None:
+                return await batching.run_alone_async(owner, item)
+            return await joiner.result_of_async(batching, owner, item)
+
+        method = functools.wraps(handler)(awaited if is_async(handler) else plain)
+        batching = Batching(size_max, wait_s, key, idempotent, handler, method)
+        setattr(method, BATCHED_MARK, batching)
         return method
 
     return decorate
 
 
-def _for_one_item(handler: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the function that the program itself can call; it runs a batch of one."""
+def _checked_signature(handler: Callable[..., Any]) -> Signature:
+    """Return the signature of a handler; raise UsageError if it cannot be batched."""
     name = getattr(handler, "__qualname__", handler)
     if isinstance(handler, staticmethod | classmethod):
         raise UsageError(f"{name}: write @{type(handler).__name__} above @libevrpc.batched()")
@@ -110,18 +155,7 @@ def _for_one_item(handler: Callable[..., Any]) -> Callable[..., Any]:
         raise UsageError(f"{name} is batched, so it takes one list; {ONE_PARAMETER}")
     if is_generator(handler):
         raise UsageError(f"{name} is batched, so it returns a list and cannot be a generator")
-
-    def begin(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
-        *owner, item = signature.bind(*arguments, **keywords).args
-        return handler(*owner, [item])
-
-    def plain(*arguments: Any, **keywords: Any) -> Any:
-        return _raised(results_of(begin(arguments, keywords), 1)[0])
-
-    async def awaited(*arguments: Any, **keywords: Any) -> Any:
-        return _raised(results_of(await begin(arguments, keywords), 1)[0])
-
-    return functools.wraps(handler)(awaited if is_async(handler) else plain)
+    return signature
 
 
 def results_of(returned: Any, count: int) -> list[Any]:

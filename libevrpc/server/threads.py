@@ -125,6 +125,7 @@ class ServerThreads:
         with self._runner_lock:
             if self.runner is None and not self._ended:
                 self.runner = CoroutineRunner(loop)
+                self._policy.own_calls.loop = self.runner.loop
                 if self._dispatch_thread is not None:  # Otherwise `start` does this.
                     process_settings.escape_asyncio_log(self)
 

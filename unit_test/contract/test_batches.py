@@ -14,6 +14,7 @@ from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
 release = threading.Event()
+keyed = threading.Event()
 batches = []
 
 
@@ -30,6 +31,8 @@ def run(texts):
         release.wait(WAIT_S)
     if "poison" in texts:
         raise RpcError(StatusCode.OUT_OF_RANGE, "poison")
+    if "private" in texts:
+        raise ValueError(texts)
     if "short" in texts:
         return texts[1:]
     return [7 if each == "number" else each.upper() or EmptyError() for each in texts]
@@ -53,10 +56,34 @@ class Model:
     def once(self, text: list[str]) -> list[str]:
         return run(text)
 
+    def own(self, text: str) -> str:
+        return self.plain(text)
+
+    async def own_awaited(self, text: str) -> str:
+        return await self.awaited(text)
+
+
+@libevrpc.service
+class Pairs:
+    @libevrpc.batched(size_max=2, wait_s=60, key=lambda text: keyed.set())
+    def run(self, text: list[str]) -> list[str]:
+        return run(text)
+
+    def own(self, text: str) -> str:
+        return self.run(text)
+
+    def quick(self, text: str) -> str:
+        return text and self.run(text)
+
+    @libevrpc.inline
+    def inline(self, text: str) -> str:
+        return self.run(text)
+
 
 @pytest.fixture(scope="module", autouse=True)
 def _service(shared_site):
     shared_site.server.add_object(Model())
+    shared_site.server.add_object(Pairs())
 
 
 def call(site, protocol, method, text):
@@ -112,3 +139,42 @@ def test_any_other_handler_runs_no_item_twice(site):
 def test_too_few_results_reach_no_caller(site, method):
     assert in_one_batch(site, "prpc", method, ["short", "a"]) == ["UNKNOWN"] * 2
     assert call(site, "tinyrpc", method, "a") == "A"
+
+
+@pytest.mark.parametrize("method", ["own", "own_awaited"])
+@pytest.mark.parametrize("protocol", ["prpc", "grpc", "http", "http2"])
+def test_own_calls_keep_their_outcomes_and_contexts(site, protocol, method):
+    assert in_one_batch(site, protocol, method, ["a", "", "b"]) == ["A", "FAILED_PRECONDITION", "B"]
+    assert {name for _, name in batches} == {"nobody"}
+
+
+def error_or_result(site, protocol, method, text):
+    """Return all that the caller of a method of `Pairs` receives."""
+    if protocol.startswith("http"):
+        return site.exchange(protocol, f"/Pairs/{method}", json.dumps([text]).encode()).decode()
+    try:
+        return site.client(protocol).call(f"Pairs.{method}", text)
+    except RpcError as error:
+        return f"{error.code.name} {error.text} {error.details}"
+
+
+@pytest.mark.parametrize("method", ["run", "own"])
+@pytest.mark.parametrize("protocol", ["prpc", "grpc", "http", "http2"])
+def test_a_failed_batch_shows_no_caller_the_item_of_another(site, protocol, method):
+    first = site.client("prpc").future("Pairs.run", "private")
+    seen = error_or_result(site, protocol, method, "a")
+    assert ("UNKNOWN" in seen, "ValueError" in seen, "private" in seen) == (True, True, False)
+    assert first.exception(WAIT_S).code is StatusCode.UNKNOWN
+
+
+@pytest.mark.parametrize("method", ["inline", "quick"])
+@pytest.mark.parametrize("protocol", ["prpc", "grpc"])
+def test_a_handler_on_a_loop_shares_a_batch_with_a_call_of_its_connection(site, protocol, method):
+    keyed.clear()
+    client = site.client(protocol)
+    for _ in range(20):  # These calls make the handler count as quick.
+        client.call("Pairs.quick", "")
+    first = client.future("Pairs.run", "a")
+    assert keyed.wait(WAIT_S)
+    assert (client.call(f"Pairs.{method}", "b"), first.result(WAIT_S)) == ("B", "A")
+    assert batches[-1][0] == ["a", "b"]

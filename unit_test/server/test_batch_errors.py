@@ -1,5 +1,6 @@
 """An unexpected exception of a batch shows no caller the data of another."""
 
+import asyncio
 import json
 import subprocess
 import traceback
@@ -110,7 +111,7 @@ def test_an_interceptor_sees_the_class_and_none_of_the_data(kind, caplog, make, 
     def convert(call):
         try:
             yield
-        except BaseException as error:
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - it is converted
             seen.append(error)
             text = f"{error} {error.args} {vars(error)} {traceback.format_exc()}"
             raise RpcError(StatusCode.ABORTED, text) from None
@@ -150,3 +151,84 @@ def test_other_errors_keep_their_text(kind, run, options, words):
     with testing.serve(model(kind, run, **options)) as served:
         for error, wanted in zip(errors_of(served), words, strict=True):
             assert wanted in error.text
+
+
+# -- own calls --------------------------------------------------------------------------------
+
+
+class Front:
+    def __init__(self, model):
+        self._model = model
+
+    def passes_on(self, text: str) -> str:
+        result = self._model.run(text)
+        return asyncio.run(result) if asyncio.iscoroutine(result) else result
+
+    def quotes(self, text: str) -> str:
+        try:
+            return self.passes_on(text)
+        except (ValueError, DeclaredError) as error:
+            raise RpcError(StatusCode.ABORTED, f"{type(error)} {error}") from error
+
+
+@pytest.mark.parametrize("method", ["passes_on", "quotes"])
+def test_a_handler_cannot_pass_on_the_text_of_another_caller(kind, caplog, method):
+    service = model(kind, as_numbers)
+    with testing.serve(service, Front(service)) as served:
+        errors = errors_of(served, f"Front.{method}")
+        [alone] = errors_of(served, f"Front.{method}", ["alone"])
+    assert [("ValueError" in each.text, SECRET in each.text) for each in errors] == [
+        (True, False)
+    ] * 2
+    assert {each.code for each in errors} == {alone.code}
+    assert "'alone'" in alone.text
+    assert SECRET in caplog.text
+
+
+def test_a_traceback_shows_nothing_of_the_handler_whose_thread_runs_the_batch(world):
+    service = model("plain", as_numbers)
+
+    class Fallback:
+        def call(self, text):
+            try:
+                return float(text)
+            except ValueError:
+                return service.run("default")
+
+    def convert(call):
+        try:
+            yield
+        except ValueError:
+            raise RpcError(StatusCode.ABORTED, traceback.format_exc()) from None
+
+    with testing.serve(service, Fallback(), interceptors=[convert], workers=1) as served:
+        served.client.future("Fallback.call", SECRET)
+        world.settle()
+        [error] = errors_of(served, texts=["1.5"])
+    assert ("ValueError" in error.text, SECRET in error.text) == (True, False)
+
+
+def test_a_handler_gets_what_the_service_of_the_batched_method_declares(kind):
+    service = model(kind, raising(DeclaredError("for all")))
+    with testing.serve(service, Front(service)) as served:
+        assert all("for all" in each.text for each in errors_of(served, "Front.quotes"))
+
+
+@libevrpc.service(errors=[DeclaredError])
+class Private:
+    def handler(self, text: str) -> str:
+        return self._run(text)
+
+    @batched(size_max=1)
+    def batch(self, text: list[str]) -> list[str]:
+        return [self._run(each) for each in text]
+
+    @batched(size_max=2, wait_s=1)
+    def _run(self, texts):
+        raise DeclaredError(f"{len(texts)} items")
+
+
+def test_a_private_method_may_raise_what_the_service_of_its_callers_declares():
+    with testing.serve(Private()) as served:
+        futures = [served.client.future(f"Private.{each}", "") for each in ("handler", "batch")]
+        assert [each.exception().text for each in futures] == ["DeclaredError: 2 items"] * 2

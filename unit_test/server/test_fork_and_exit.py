@@ -14,7 +14,7 @@ pytestmark = pytest.mark.live
 PYTHON = [sys.executable, "-W", "ignore::DeprecationWarning", "-c"]  # about forks, from 3.12 on
 SERVER = """
 import multiprocessing, os, signal, sys, threading
-from libevrpc import EvrpcError, RpcClient, RpcServer, inline
+from libevrpc import EvrpcError, RpcClient, RpcServer, batched, inline
 def forked(leave):
     if not leave:
         return None
@@ -37,6 +37,14 @@ class Jobs:
         return forked(leave)
     async def coroutine(self, leave):
         return forked(leave)
+    @batched(size_max=2, wait_s=60)
+    def size(self, items):
+        return [len(items)] * len(items)
+    def size_in_child(self):
+        if not (child := os.fork()):
+            signal.alarm(5)
+            os._exit(self.size(None))
+        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     def relay(self, address, wire):
         with RpcClient(address, wire=wire) as client, client.stream("Feed.watch") as stream:
             raw = client.open_stream("Feed.raw") if wire == "prpc" else stream
@@ -114,6 +122,12 @@ def test_a_child_ends_when_it_leaves_the_handler(method):
             assert client.call(f"Jobs.{method}", leave) == status
             for _ in range(200):  # the next fork is on the fastest path
                 client.call(f"Jobs.{method}", "")
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_child_runs_a_batched_method_without_waiting_for_further_calls(processes):
+    with jobs(processes) as client:
+        assert client.call("Jobs.size_in_child") == 1
 
 
 def test_a_child_that_exits_with_a_text_prints_no_traceback():

@@ -31,6 +31,7 @@ from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
 from libevrpc.server.calls.stop_notice import StopNotice
+from libevrpc.server.executors.own_calls import OwnCalls
 from libevrpc.server.services.methods import MethodEntry
 
 log = logging.getLogger(__name__)
@@ -55,6 +56,7 @@ class CallPolicy:
     Attributes:
         context: the context variables at the server's start; each call runs in a copy.
         stop_notice: set once a stop has closed the ports, and new calls are refused.
+        own_calls: adds the handlers' own calls of batched methods to their batches.
         lock: guards the limiters.
         callbacks: runs the callbacks that handlers have added for the end of their calls.
         gate: for `libevrpc.testing`: gets a call's method and what closes its connection, and
@@ -68,6 +70,7 @@ class CallPolicy:
         self.chain = Chain(interceptors)
         self.context = contextvars.Context()
         self.stop_notice = StopNotice()
+        self.own_calls = OwnCalls(self.context, self.stop_notice)
         self.lock = threading.Lock()
         self.gate: Callable[[MethodEntry, Callable[[str], None]], RpcError | None] | None = None
         self.callbacks = SerialThread("libevrpc-callbacks", linger_s=0.2)
@@ -113,7 +116,7 @@ class CallPolicy:
                     )
 
     def apply(self, entry: MethodEntry) -> None:
-        """Give a new method its interceptors.
+        """Give a new method its interceptors, and let own calls find its batches.
 
         Raises:
             UsageError: an interceptor is async, and the handler is not.
@@ -122,6 +125,8 @@ class CallPolicy:
             name = f"{entry.service}.{entry.method}"
             raise UsageError(f"an interceptor is async, so {name} must be `async def` too")
         entry.around = compose(entry, self.chain)
+        if entry.batcher is not None:
+            self.own_calls.add(entry)
 
     def assign_rules(
         self, entries: Collection[MethodEntry], others: Iterable[MethodEntry], *, running: bool
@@ -237,6 +242,7 @@ class CallPolicy:
             # Handlers change the precision of `decimal` in place, so each call makes its own.
             if variable.name != "decimal_context":
                 self.context.run(variable.set, value)
+        self.own_calls.start()
         known = _known_patterns(entries)
         for name, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
             for pattern in rules.keys() - known:

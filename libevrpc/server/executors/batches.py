@@ -3,30 +3,37 @@
 Each call takes the path of an async handler, in its own context. Where that path would call the
 handler, the call adds its item here and is suspended until its result is there. For an async
 handler, the calls are tasks. For a plain one, a worker drives their coroutines, without asyncio.
+
+A handler's own call adds its item here too; see `own_calls`. If the method is plain, the thread of
+that handler runs batches while it waits, because no other worker may be free.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Hashable, Sequence
-from contextvars import Context
+from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from itertools import islice
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from libevrpc.call.batched import ONE_PARAMETER, Batching, results_of
 from libevrpc.call.interception import is_async
 from libevrpc.clock import monotonic_s
 from libevrpc.encoding.hints import BATCHED_MARK, is_batched, signature_of
-from libevrpc.errors import RpcError, UsageError
+from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
+from libevrpc.net.eventloop import may_block
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.observe.throttle import Throttle
 from libevrpc.server.calls.call import ServerCall, running_call
+from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.withheld import withheld
+from libevrpc.server.executors.turns import Turns, turns_of
 from libevrpc.server.executors.workers import WorkerPool
 
 if TYPE_CHECKING:
@@ -39,71 +46,128 @@ _BATCHES_BEGUN_MAX = 8
 would fill so many batches. Calls that have not begun can still move to another process."""
 _STOP_CHECK_S = 0.1
 """How often a batch that waits for further calls looks whether the server stops."""
+_FAILED = "batch failed outside of its handler"
+
+
+class Within(NamedTuple):
+    """The method whose turn the running code holds, and the `declared` of its callers."""
+
+    turns: Turns
+    declared: tuple[type, ...]
+
+
+WITHIN: ContextVar[Within | None] = ContextVar("libevrpc_batch", default=None)
+"""Set for a batch, and for the interceptors that a plain method's batcher runs in its turn."""
 
 
 @dataclass(slots=True, eq=False)
-class _Item:
-    """The argument of a call that waits for its batch; `resume` gets its result or exception."""
+class Item:
+    """The argument of a call that waits for its batch.
+
+    Attributes:
+        call: None for a handler's own call.
+        label: of the method.
+        declared: the classes of exceptions that arrive whole, even if other items share them.
+        resume: gets its result or exception.
+        end_wait: see `Turns.begin_wait`.
+        traceback: of its exception, before any call has raised that.
+        shares_error: the handler has raised that exception for several items.
+    """
 
     value: Any
     key: Hashable
-    call: ServerCall
+    call: ServerCall | None
+    arrived_s: float
+    label: str
+    declared: tuple[type, ...]
     resume: Callable[[Any], object] = bool
-    traceback: TracebackType | None = None  # of its exception, before any call has raised that
-    shares_error: bool = False  # the handler has raised that exception for several items
+    end_wait: Callable[[], object] = bool
+    traceback: TracebackType | None = None
+    shares_error: bool = False
 
-    def __await__(self) -> Generator[_Item, Any, Any]:
+    @property
+    def ended(self) -> bool:
+        """True if nobody needs its result. A handler may need it even after its call has ended."""
+        return self.call is not None and self.call.ended
+
+    def cancel_error(self) -> RpcError:
+        """Return why it gets no result."""
+        if self.call is None:
+            return RpcError(StatusCode.CANCELLED, "the batch was cancelled")
+        return self.call.cancel_error()
+
+    def __await__(self) -> Generator[Item, Any, Any]:
         return self.returned((yield self))
 
     def returned(self, result: Any) -> Any:
         """Return the result, or raise it without the frames of other calls that share it."""
         if not isinstance(result, BaseException):
             return result
-        entry = self.call.entry
-        if self.shares_error and not isinstance(result, (RpcError, *entry.declared_kinds)):
-            log_failure(log, "handler failed method=%s", entry.label, error=result)
-            raise withheld(result)
+        if self.shares_error and not isinstance(result, (RpcError, *self.declared)):
+            log_failure(log, "handler failed method=%s", self.label, error=result)
+            # This may be the thread of another caller, whose handler is in an `except` block.
+            raise withheld(result) from None
         raise result.with_traceback(self.traceback)
 
 
-def _failed(batch: list[_Item], error: BaseException) -> list[Any]:
+def _failed(batch: list[Item], error: BaseException) -> list[Any]:
     """Return the results of a batch whose handler has raised an exception."""
     for item in batch:
         item.shares_error = len(batch) > 1
     return [error] * len(batch)
 
 
-def _resume_all(batch: list[_Item], results: list[Any]) -> None:
+def _resume_all(batch: list[Item], results: list[Any]) -> None:
     for item, result in zip(batch, results, strict=True):
         item.traceback = result.__traceback__ if isinstance(result, BaseException) else None
-    for item, result in zip(batch, results, strict=True):
+    # Own calls come last. This thread may be that of one, which then still waits while the
+    # interceptors of the others run.
+    for item, result in sorted(zip(batch, results, strict=True), key=lambda x: x[0].call is None):
+        item.end_wait()  # before the next batch, which must not take this caller for a waiting one
         item.resume(result)
 
 
-class _Batcher:
-    """Groups the items of one method, and runs its handler. One thread at a time."""
+class Batcher:
+    """Groups the items of one method in one server, and runs its handler. One thread at a time.
 
-    def __init__(self, batching: Batching, handler: Callable[[list[Any]], Any]) -> None:
-        self.batching = batching
-        self._handler = handler
-        self._is_async = is_async(batching.handler)
-        self._groups: dict[Hashable, dict[_Item, None]] = {}  # by key; the first runs next
+    `OwnCalls` sets the following attributes before the first item.
+
+    Attributes:
+        context, stop_notice: the server's.
+        label, declared: see `Item`; those of its entry, if the method is served.
+    """
+
+    context: Context
+    stop_notice: StopNotice
+
+    def __init__(self, turns: Turns) -> None:
+        self.turns = turns
+        self.batching = turns.batching
+        self.label = self.batching.method.__qualname__
+        self.declared: tuple[type, ...] = ()
+        self._is_async = is_async(self.batching.handler)
+        self._groups: dict[Hashable, dict[Item, None]] = {}  # by key; the first runs next
         self._count = 0
         self._warnings = Throttle()
 
-    def new_item(self, value: Any) -> _Item:
-        """Return the item of the current call. An error of the key fails only that call."""
-        call = running_call()
-        assert call is not None
+    def new_item(self, call: ServerCall | None, value: Any) -> Item:
+        """Return the item of a call. An error of the key fails only that call. Thread-safe."""
         key = None if self.batching.key is None else self.batching.key(value)
         hash(key)
-        return _Item(value, key, call)
+        arrived_s = monotonic_s() if call is None else call.arrived_s
+        return Item(value, key, call, arrived_s, self.label, self.declared)
 
-    def _add(self, item: _Item) -> None:
+    def _new_context(self, declared: tuple[type, ...]) -> Context:
+        """Return a context for code that runs in this method's turn."""
+        context = self.context.copy()
+        context.run(WITHIN.set, Within(self.turns, declared))
+        return context
+
+    def _add(self, item: Item) -> None:
         self._groups.setdefault(item.key, {})[item] = None
         self._count += 1
 
-    def _remove(self, item: _Item) -> None:
+    def _remove(self, item: Item) -> None:
         group = self._groups.get(item.key, {})
         if item in group:
             del group[item]
@@ -111,13 +175,12 @@ class _Batcher:
             if not group:
                 del self._groups[item.key]
 
-    def _take(self) -> list[_Item] | float:
+    def _take(self, *, may_wait: bool = True) -> list[Item] | float:
         """Remove and return the next batch, or return how long it still waits for calls."""
         size_max = self.batching.size_max
         key, group = next(iter(self._groups.items()))
-        first = next(iter(group)).call
-        left_s = first.arrived_s + self.batching.wait_s - monotonic_s()
-        if self.batching.wait_s and left_s > 0.0 and not first.owner.stop_notice.is_set():
+        left_s = next(iter(group)).arrived_s + self.batching.wait_s - monotonic_s()
+        if may_wait and self.batching.wait_s and left_s > 0.0 and not self.stop_notice.is_set():
             full = [each for each in self._groups.items() if len(each[1]) >= size_max]
             if not full:
                 return min(left_s, _STOP_CHECK_S)
@@ -129,10 +192,10 @@ class _Batcher:
             self._groups[key] = self._groups.pop(key)
         return batch
 
-    async def _results(self, batch: list[_Item]) -> list[Any]:
+    async def _results(self, batch: list[Item]) -> list[Any]:
         """Return the result or the exception of each item. A plain handler never suspends this."""
         try:
-            returned = self._handler([item.value for item in batch])
+            returned = self.turns.handler([item.value for item in batch])
             if self._is_async:
                 returned = await returned
         except Exception as exc:  # noqa: BLE001 - the calls get it, or it is logged
@@ -140,7 +203,7 @@ class _Batcher:
                 return _failed(batch, exc)
             if self._warnings.due(monotonic_s()):
                 text = "batch failed, so its %d items run again alone method=%s: %r"
-                log.warning(text, len(batch), batch[0].call.entry.label, exc)
+                log.warning(text, len(batch), self.label, exc)
         except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the thread
             return _failed(batch, exc)
         else:
@@ -149,26 +212,35 @@ class _Batcher:
             except Exception as exc:  # noqa: BLE001 - the calls get it
                 return _failed(batch, exc)
         # A call that has ended meanwhile drops its result.
-        return [None if item.call.ended else (await self._results([item]))[0] for item in batch]
+        return [None if item.ended else (await self._results([item]))[0] for item in batch]
 
 
-class WorkerBatcher(_Batcher):
-    """Runs the batches of a plain handler. It is a `Job`, and `submit` is thread-safe."""
+class WorkerBatcher(Batcher):
+    """Runs the batches of a plain handler. It is a `Job`; its public methods are thread-safe.
+
+    The threads that wait here are the worker with this job, and those of own calls. One of them at
+    a time is the *driver*: it runs the next batch, whoever its items belong to.
+    """
 
     fast = False
     may_block = True
     returned_s = 0.0
 
-    def __init__(self, batching: Batching, handler: Callable[[list[Any]], Any]) -> None:
-        super().__init__(batching, handler)
+    def __init__(self, turns: Turns) -> None:
+        super().__init__(turns)
         self._calls: deque[ServerCall] = deque()  # These have not begun.
-        self._arrived = threading.Condition()
+        self._own: deque[Item] = deque()  # These are in no group yet. Each has a thread that waits.
+        self._on_loops: set[Item] = set()  # The threads of these own calls must not block.
+        self._lock = threading.Lock()
+        self._arrived = threading.Condition(self._lock)
+        self._driver_left = threading.Condition(self._lock)
+        self._has_driver = False
         self._workers: WorkerPool | None = None
         self._is_submitted = False
 
     def submit(self, calls: Sequence[ServerCall], workers: WorkerPool) -> bool:
         """Queue calls; return False if the workers have stopped."""
-        with self._arrived:
+        with self._lock:
             if self._workers is None:
                 self._workers = workers
                 workers.add_side_queue(self._calls)
@@ -184,62 +256,111 @@ class WorkerBatcher(_Batcher):
         workers = self._workers
         assert workers is not None
         while True:
-            with self._arrived:
-                if not (self._calls or self._groups):
+            self._drive(unless=())
+            with self._lock:
+                if self._is_idle():
                     self._is_submitted = False
                     return
-            try:
-                self._run_next_batch()
-            except BaseException:  # If this job ended here, no further batch would ever run.
-                log.exception("batch failed outside of its handler")
-            if workers.has_jobs and (self._calls or self._groups) and workers.submit([self]):
+            if workers.has_jobs and workers.submit([self]):
                 return
 
-    def _run_next_batch(self) -> None:
+    def outcome_of(self, item: Item) -> Any:
+        """Add the item of an own call, and run batches until it has its result or exception."""
+        outcome: list[Any] = []
+        item.resume = outcome.append
+        try:
+            with self._lock:
+                if not may_block():
+                    self._on_loops.add(item)
+                self._own.append(item)
+                self._arrived.notify()
+            while not outcome:
+                self._drive(unless=outcome)
+                with self._lock:
+                    if not outcome and self._is_idle():  # A failure has lost the item.
+                        return RpcError.from_errno(Errno.INTERNAL, _FAILED)
+            return outcome.pop()
+        finally:
+            self._on_loops.discard(item)
+
+    def _is_idle(self) -> bool:
+        """Return True if no item waits or runs. Under the lock."""
+        return not (self._has_driver or self._calls or self._own or self._groups)
+
+    def _drive(self, unless: Sequence[object]) -> None:
+        """Wait until there is no driver, and run the next batch, unless a result has come."""
+        with self._lock:
+            self._driver_left.wait_for(lambda: unless or not self._has_driver)
+            if unless or self._is_idle():
+                return
+            self._has_driver = True
+        try:
+            has_turn = threading.Event()
+            with self.turns.in_line(has_turn.set) as is_first:
+                if not is_first:
+                    has_turn.wait()
+                pause_s = self._run_next_batch()
+            if pause_s:
+                with self._lock:
+                    self._arrived.wait_for(self._can_begin, pause_s)
+        except BaseException:  # noqa: BLE001 - if this job ended here, no further batch would run
+            log_failure(log, _FAILED)
+        finally:
+            with self._lock:
+                self._has_driver = False
+                self._driver_left.notify_all()
+
+    def _can_begin(self) -> bool:
+        begun_max = self.batching.size_max * _BATCHES_BEGUN_MAX
+        return bool(self._calls or self._own) and self._count < begun_max
+
+    def _run_next_batch(self) -> float:
+        """Run the next batch and return 0, or return how long it still waits for calls."""
         size_max = self.batching.size_max
-        begun_max = size_max * _BATCHES_BEGUN_MAX
         is_full = any(len(group) >= size_max for group in self._groups.values())
-        while self._calls and self._count < begun_max and not is_full:
-            try:
-                call = self._calls.popleft()
-            except IndexError:  # It was withdrawn just now.
-                break
-            is_full = self._begin(call) >= size_max
-        for item in [item for group in self._groups.values() for item in group if item.call.ended]:
+        while self._can_begin() and not is_full:
+            if (item := self._begin_next()) is not None:
+                self._add(item)
+                is_full = len(self._groups[item.key]) >= size_max
+        for item in [item for group in self._groups.values() for item in group if item.ended]:
             self._remove(item)
-            item.resume(item.call.cancel_error())
+            item.resume(item.cancel_error())
         if not self._groups:
-            return
-        batch = self._take()
+            return 0.0
+        # A loop that is blocked reads no further calls, so none is waited for.
+        batch = self._take(may_wait=not self._on_loops)
         if isinstance(batch, float):
-            with self._arrived:
-                self._arrived.wait_for(lambda: self._calls and self._count < begun_max, batch)
-            return
+            return batch
         results: list[Any] = []
         try:
-            batch[0].call.owner.context.copy().run(self._results(batch).send, None)
+            self._new_context(batch[0].declared).run(self._results(batch).send, None)
         except StopIteration as stop:
             results = stop.value
         # The calls resume outside of that block, or `stop` would be the context of their errors.
         _resume_all(batch, results)
+        return 0.0
 
-    def _begin(self, call: ServerCall) -> int:
-        """Run a call up to its handler; return the number of items with its key, if it has one."""
-        resume = functools.partial(_step, call, call.owner.context.copy(), call.run_async())
-        if (item := resume(None)) is None:
-            return 0
-        item.resume = resume
-        self._add(item)
-        return len(self._groups[item.key])
+    def _begin_next(self) -> Item | None:
+        """Run the earliest call up to its handler; return its item, if it has come so far."""
+        call = None
+        with contextlib.suppress(IndexError):  # No call waits, or it was withdrawn just now.
+            if not self._own or self._calls[0].arrived_s <= self._own[0].arrived_s:
+                call = self._calls.popleft()
+        if call is None:
+            return self._own.popleft() if self._own else None
+        resume = functools.partial(_step, call, self._new_context(self.declared), call.run_async())
+        if (item := resume(None)) is not None:
+            item.resume = resume
+        return item
 
 
 def _step(
     call: ServerCall, context: Context, run: Coroutine[Any, Any, bool], sent: Any
-) -> _Item | None:
+) -> Item | None:
     """Run a call up to its item or its end. Never raises."""
     try:
         item = context.run(run.send, sent)
-        while not isinstance(item, _Item):
+        while not isinstance(item, Item):
             item = context.run(run.throw, UsageError("a batched call has no asyncio loop"))
     except StopIteration:
         return None
@@ -250,20 +371,24 @@ def _step(
     return item
 
 
-class _TaskBatcher(_Batcher):
-    """Runs the batches of an async handler, each as a task. On the loop of the handlers."""
+class TaskBatcher(Batcher):
+    """Runs the batches of an async handler, each as a task. On one asyncio loop."""
 
-    def __init__(self, batching: Batching, handler: Callable[[list[Any]], Any]) -> None:
-        super().__init__(batching, handler)
+    def __init__(self, turns: Turns) -> None:
+        super().__init__(turns)
         self._running: asyncio.Task[list[Any]] | None = None
-        self._awaited: set[_Item] = set()  # the items of that batch whose calls still wait
+        self._awaited: set[Item] = set()  # the items of that batch whose calls still wait
         self._start: asyncio.Handle | None = None
 
-    async def result_of(self, value: Any) -> Any:
-        """Add the item of the current call, and wait for its result."""
+    async def result_of(self, call: ServerCall | None, value: Any) -> Any:
+        """Add the item of a served call, and wait for its result."""
+        item = self.new_item(call, value)
+        return item.returned(await self.outcome_of(item))
+
+    async def outcome_of(self, item: Item) -> Any:
+        """Add an item, and wait for its result or exception."""
         import asyncio
 
-        item = self.new_item(value)
         result = asyncio.get_running_loop().create_future()
         item.resume = lambda outcome: None if result.done() else result.set_result(outcome)
         self._add(item)
@@ -272,7 +397,7 @@ class _TaskBatcher(_Batcher):
         ):
             self._plan(0.0)
         try:
-            return item.returned(await result)
+            return await result
         finally:
             self._remove(item)
             if item in self._awaited:
@@ -300,23 +425,32 @@ class _TaskBatcher(_Batcher):
         if isinstance(batch, float):
             self._plan(batch)
             return
-        context = batch[0].call.owner.context.copy()
+        context = self._new_context(batch[0].declared)
         self._awaited = set(batch)
-        self._running = asyncio.create_task(self._results(batch), context=context)
+        self._running = asyncio.create_task(self._results_in_turn(batch), context=context)
         self._running.add_done_callback(functools.partial(self._deliver, batch))
 
-    def _deliver(self, batch: list[_Item], task: asyncio.Task[list[Any]]) -> None:
+    async def _results_in_turn(self, batch: list[Item]) -> list[Any]:
+        from libevrpc.net.asyncio_bridge import Waiter
+
+        has_turn = Waiter()
+        with self.turns.in_line(has_turn.wake) as is_first:
+            if not is_first:
+                await has_turn
+            return await self._results(batch)
+
+    def _deliver(self, batch: list[Item], task: asyncio.Task[list[Any]]) -> None:
         self._running = None
         self._awaited = set()
-        cancelled = [item.call.cancel_error() for item in batch if task.cancelled()]
+        cancelled = [item.cancel_error() for item in batch if task.cancelled()]
         _resume_all(batch, cancelled or task.result())
         self._plan(0.0)
 
 
 def with_batcher(
     function: Callable[..., Any], by_place: bool = False
-) -> tuple[Callable[..., Any], WorkerBatcher | None]:
-    """Return what a call invokes in place of a method, and the executor if it needs its own.
+) -> tuple[Callable[..., Any], Batcher | None]:
+    """Return what a call invokes in place of a method, and its batcher if it is batched.
 
     Args:
         by_place: its parameter may have another name than callers use.
@@ -333,14 +467,13 @@ def with_batcher(
     signature = signature_of(function)
     if len(signature.parameters) != 1:
         raise UsageError(f"{name} is batched, so it takes one list; {ONE_PARAMETER}")
-    owner = [function.__self__] if inspect.ismethod(function) else []
-    handler = functools.partial(batching.handler, *owner)
-    batcher = None if is_async(batching.handler) else WorkerBatcher(batching, handler)
-    add = _TaskBatcher(batching, handler).result_of if batcher is None else batcher.new_item
+    turns = turns_of(batching, [function.__self__] if inspect.ismethod(function) else [])
+    batcher = TaskBatcher(turns) if is_async(batching.handler) else WorkerBatcher(turns)
+    add = batcher.result_of if isinstance(batcher, TaskBatcher) else batcher.new_item
 
     @functools.wraps(function)
     def invoked(*arguments: Any, **keywords: Any) -> Any:
-        return add(*arguments, *keywords.values())
+        return add(running_call(), *arguments, *keywords.values())
 
     if by_place:
         [parameter] = signature.parameters.values()

@@ -45,7 +45,7 @@ class MethodEntry:
         declared: returns the error for an exception that its service declares; see `sent_for`.
         declared_kinds: the classes of those exceptions.
         is_async, streams: the kind of its handler.
-        batcher: the `WorkerBatcher` of a plain handler that is batched.
+        batcher: the `Batcher` of a handler that is batched.
         callers: identities that may call it; None: all.
         limiter: of its calls at once.
         needs_admission_checks: its requests cannot skip `CallTable.screen`; see `shortcuts`.
