@@ -13,9 +13,11 @@ from typing import Protocol
 from unittest import mock
 
 import grpc
+import pydantic
 import pytest
 
 from libevrpc import native, testing
+from libevrpc.encoding.typed.models.schemas import RELEASE, Schema, WrongTypeError
 from libevrpc.grpc import private
 from libevrpc.grpc.serving.options import translate
 from libevrpc.server.connection.session import Session
@@ -43,6 +45,24 @@ def test_thread_pool(initializer):
         calls, settings = translate(pool, None, None, on_loop=False)
     assert settings["workers"] == 7
     assert calls.pool is (pool if initializer else None)
+
+
+def test_schemas_of_pydantic():
+    class Counted(pydantic.BaseModel):
+        count: int
+
+        @pydantic.model_validator(mode="after")
+        def add_one(self):
+            self.count += 1
+            return self
+
+    plain = Schema(pydantic.create_model("Plain", count=(int, ...)))
+    assert (plain.is_reversible, Schema(Counted).is_reversible) == (True, False)
+    with pytest.raises(WrongTypeError):
+        plain.dump_strictly(plain.hint.model_construct(count="1"))
+    if RELEASE >= (2, 14):
+        outer = Schema(pydantic.create_model("Outer", inner=(Counted, ...)))
+        assert outer.validate({"inner": Counted(count=0)}).inner.count == 1
 
 
 def test_generic_handler():

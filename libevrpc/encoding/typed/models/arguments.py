@@ -23,7 +23,7 @@ from libevrpc.encoding.typed.contents import holds
 from libevrpc.encoding.typed.models.dumping import NOT_DUMPED, dumped
 from libevrpc.encoding.typed.models.fields import Attempt, FieldWriter, needs_own_writing
 from libevrpc.encoding.typed.models.instances import has_faults
-from libevrpc.encoding.typed.models.schemas import Schema, to_json
+from libevrpc.encoding.typed.models.schemas import Schema
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value, is_secret
 from libevrpc.encoding.typed.problems import UnfitError
 
@@ -93,7 +93,7 @@ class _Search:
         value = self._value
         place = self._schema.place
         try:
-            read = self._schema.read(to_json(plain))
+            read = self._schema.read_written(plain)
             if not self._needs_comparing:
                 return True
             if self._writer.comparison(validated=True).difference(value, read, place) is None:

@@ -410,7 +410,7 @@ class _Model:
         """
         fields = self._record.fields
         try:
-            read = self._schema.read(to_json(written))
+            read = self._schema.read_written(written)
             comparison = self._writer.comparison(validated=True)
             return list(comparison.fields(self._value, read, self._record)), []
         except InvalidError as error:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from libevrpc.encoding.typed.comparison import Comparison
 from libevrpc.encoding.typed.models.instances import Subclasses, has_faults, load_fields
-from libevrpc.encoding.typed.models.schemas import Schema, WrongTypeError, failed_field, to_json
+from libevrpc.encoding.typed.models.schemas import Schema, WrongTypeError, failed_field
 from libevrpc.encoding.typed.models.subclasses import narrow, needs_narrowing, outermost_in
 from libevrpc.encoding.typed.models.validation import validated_as_json, validator_of
 from libevrpc.encoding.typed.other_types import Plain, Value
@@ -91,7 +91,7 @@ class ResultWriter:
             if for_proxy and computed.exist:  # find out now whether they would fail the call
                 to_bytes(Written(whole), how.is_json)
                 if is_read_as_model and computed.may_be_refused and schema.reads_its_keys:
-                    schema.read(to_json(whole))
+                    schema.read_written(whole)
         except Exception as exc:
             if not for_proxy or isinstance(exc, WrongTypeError):
                 raise
@@ -113,7 +113,7 @@ class ResultWriter:
     def _check_members(self, value: Value, plain: Plain) -> None:
         """Refuse a value that a proxy would read as another member of its union."""
         try:
-            read = self._schema.read(to_json(plain))
+            read = self._schema.read_written(plain)
         except Exception:  # noqa: BLE001 - the proxy reports it, and others can read the value
             return
         if difference := _OF_MEMBERS.difference(value, read, self._schema.place):

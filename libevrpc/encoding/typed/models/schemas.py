@@ -12,6 +12,7 @@ import pydantic_core
 from pydantic_core import SchemaSerializer, SchemaValidator, core_schema, to_jsonable_python
 
 from libevrpc.encoding.hints import Hint
+from libevrpc.encoding.typed.models.unset import MARK
 from libevrpc.encoding.typed.other_types import Plain, Value
 from libevrpc.encoding.typed.places import hints_in, place_of, records_in
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
@@ -21,7 +22,8 @@ Node = dict[str, Any]
 """One part of a core schema, by which Pydantic describes a type to its compiled code."""
 
 RELEASE: Final = tuple(map(int, pydantic.VERSION.split(".")[:2]))
-"""Pydantic is the program's dependency, not ours, so it may be any release from 2.0 on."""
+"""Pydantic is the program's dependency, not ours. Releases from 2.7 on are supported. Earlier ones
+are not refused, since programs may run with them."""
 _BY_NAME: dict[str, Any] = {"by_name": True} if RELEASE >= (2, 11) else {}
 _WRONG_TYPE = ("Pydantic serializer warnings", "Unable to serialize unknown type")
 """The texts with which its serializer reports a value of another type; they have no class."""
@@ -103,6 +105,14 @@ class Schema:
             return self.adapter.validate_json(text)
         except pydantic.ValidationError as exc:
             raise InvalidError(exc) from None
+
+    def read_written(self, plain: Plain) -> Value:
+        """Do `read` for a value that is about to be sent, as its receiver will."""
+        text = to_json(plain)
+        # A receiver removes the marks first. Pydantic 2.6 to 2.9 would take one for a union's tag.
+        if MARK.decode() in text:
+            text = to_json(json.loads(text))
+        return self.read(text)
 
     def validate(self, value: Value) -> Value:
         """Validate a Python object, such as a row of an ORM, whose attributes have no aliases."""

@@ -18,7 +18,6 @@ from libevrpc.encoding.typed.models.schemas import (
     InvalidError,
     Schema,
     schema_of,
-    to_json,
 )
 from libevrpc.encoding.typed.models.subclasses import check_withheld
 from libevrpc.encoding.typed.other_types import (
@@ -101,7 +100,7 @@ class _Validator:
             with contextlib.suppress(UnfitError):
                 plain = write_argument(value, self._schema, keeps_masks=True)
                 if refusal.errors and all(_is_in(plain, each) for each in refusal.errors):
-                    return self._schema.read(to_json(plain))
+                    return self._schema.read_written(plain)
         raise refusal
 
 
@@ -208,4 +207,4 @@ def _is_in(plain: Plain, error: ErrorDetails) -> bool:
 
 def validated_as_json(value: Value, schema: Schema) -> Value:
     """Return a value with the types of its fields, unless validation would change it otherwise."""
-    return schema.read(to_json(write_argument(value, schema, keeps_masks=True)))
+    return schema.read_written(write_argument(value, schema, keeps_masks=True))
