@@ -64,6 +64,7 @@ def model(field, hint=str, **config):
         (type[int], "a class or a function has no form"),
         (len, "it is a function"),
         (collections.deque[Line], "ignores msgspec.Meta"),
+        (Annotated[int, msgspec.Meta(max_length=1)] | Model, "Can only set `max_length`"),
         (dict[tuple[int, int], int], "keys of a dict"),
         (set[Tree], "no hash"),
         (set[list[int]], "no hash"),

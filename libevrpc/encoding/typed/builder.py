@@ -13,11 +13,9 @@ A union gets the first of three forms that can carry it:
 from __future__ import annotations
 
 import copy
-import dataclasses
 import enum
 import inspect
 from collections import abc
-from datetime import timedelta
 from itertools import chain
 from types import GenericAlias, NoneType
 from typing import Annotated, Any, ForwardRef, Literal, TypeVar, get_args, get_origin
@@ -47,8 +45,19 @@ from libevrpc.encoding.typed.forms import (
     WireTypes,
     forms_in,
 )
+from libevrpc.encoding.typed.libraries import (
+    ARRAYS,
+    HINT_ERRORS,
+    MAPS,
+    describes_field,
+    differs_in_pydantic,
+    is_constraint,
+    is_for_pydantic,
+    length_limits,
+    needs_pydantic,
+    problem_for_msgspec,
+)
 from libevrpc.encoding.typed.other_types import (
-    BYTES,
     SCALARS,
     Plain,
     has_pydantic,
@@ -60,30 +69,12 @@ from libevrpc.encoding.typed.own_types import REGISTERED, Conversion, conversion
 from libevrpc.encoding.typed.places import (
     IMPORT_IT,
     hints_in,
-    literals_of,
     place_of,
-    places_in,
     records_in,
 )
 from libevrpc.encoding.typed.record_form import RecordForm, Tag
-from libevrpc.encoding.typed.records import Record, record_of
+from libevrpc.encoding.typed.records import Record, literals_of, record_of
 from libevrpc.errors import UsageError
-
-_ARRAYS: dict[Hint, type] = {
-    **dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable), list),
-    **dict.fromkeys((set, abc.Set, abc.MutableSet), set),
-    frozenset: frozenset,
-    tuple: tuple,
-}
-"""The class as which each kind of collection arrives."""
-_MAPS = (dict, abc.Mapping, abc.MutableMapping)
-_CONSTRAINTS = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
-_LENGTH_RULES = ("MinLen", "MaxLen", "Len")
-"""Classes of the package annotated_types, whose attributes have the names of `msgspec.Meta`."""
-_OTHERWISE_IN_PYDANTIC = (*BYTES, timedelta, Any, object)
-"""Pydantic writes bytes as UTF-8 text, also under `Any`, and a duration with years."""
-_HINT_ERRORS = (TypeError, ValueError, AttributeError, SyntaxError, NotImplementedError)
-"""What msgspec raises for an annotation."""
 
 
 def check_hint(hint: Hint) -> None:
@@ -93,21 +84,25 @@ def check_hint(hint: Hint) -> None:
         UsageError: its values cannot be carried, or would not be validated as it says.
     """
     form = form_of(hint)
-    if any(each.classes & {msgspec.Raw, msgspec.msgpack.Ext} for each in forms_in(form)):
-        raise UsageError(
-            "msgspec's Raw and Ext cannot be carried, since they differ in JSON and msgpack"
-        )
+    read_alone = [form]
+    for each in forms_in(form):
+        if each.classes & {msgspec.Raw, msgspec.msgpack.Ext}:
+            text = "msgspec's Raw and Ext cannot be carried, since they differ in JSON and msgpack"
+            raise UsageError(text)
+        if isinstance(each, ChoiceForm):
+            read_alone += each.parts
     try:
-        msgspec.json.Decoder(WireTypes().of(form))
+        for each in read_alone:
+            msgspec.json.Decoder(WireTypes().of(each))
     except NameError as exc:
         raise UsageError(f"{exc}; {IMPORT_IT}") from None
-    except _HINT_ERRORS as exc:
+    except HINT_ERRORS as exc:
         raise UsageError(f"{shown(hint)} cannot be carried: {exc}") from None
 
 
 def check_parameter(hint: Hint, default: object) -> None:
     """Refuse what Pydantic's `Field(...)` cannot say about a parameter, as `check_hint` does."""
-    if is_field_info(default) or _describes_field(hint):
+    if is_field_info(default) or describes_field(hint):
         raise UsageError(
             "Pydantic's Field cannot give a parameter a default or an alias; write constraints as"
             " in `size: Annotated[int, Field(gt=0)] = 5`"
@@ -115,7 +110,10 @@ def check_parameter(hint: Hint, default: object) -> None:
 
 
 def is_basic(hint: Hint) -> bool:
-    """Return True if a hint has only msgspec's own types, models and arrays of numpy."""
+    """Return True if a hint has only msgspec's own types, models and arrays of numpy.
+
+    A plain object has its arguments converted only to such types.
+    """
     builder = _Builder(False)
     try:
         builder.form(hint)
@@ -168,7 +166,7 @@ def _spread_conversions(forms: list[Form]) -> None:
 def _problem_for_pydantic(form: PydanticForm) -> str:
     """Return why Pydantic cannot read a hint, or would ignore a part of it; empty: it can."""
     for each in hints_in(form.hint, in_models=False):
-        if any(map(_is_constraint, marks_of(each))):
+        if any(map(is_constraint, marks_of(each))):
             return "only Pydantic can read it, which ignores msgspec.Meta; use Pydantic's Field"
         if isinstance(each, type) and each in REGISTERED:
             return f"only Pydantic can read it, which ignores the registration of {each.__name__}"
@@ -229,14 +227,14 @@ class _Builder:
                 self.is_basic = False
             return PydanticForm(hint, self._label)
         if record := record_of(hint):
-            if _needs_pydantic(record):
+            if needs_pydantic(record):
                 return self._by_pydantic(hint)
             return self._record(record)
-        if kind in _MAPS:
+        if kind in MAPS:
             return self._map(hint, *(arguments or (Any, Any)))
         if kind is tuple and ... not in arguments and hasattr(hint, "__args__"):
             return TupleForm(hint, tuple, list(map(self.form, arguments)))
-        if isinstance(kind, type) and kind in _ARRAYS:
+        if isinstance(kind, type) and kind in ARRAYS:
             return self._array(hint, kind, next(iter(arguments), Any))
         return self._scalar(hint, kind)
 
@@ -244,7 +242,7 @@ class _Builder:
         if kind in (msgspec.Raw, msgspec.msgpack.Ext):  # see `check_hint`
             return Form(hint)
         if kind is Literal or isinstance(kind, enum.EnumType):
-            if problem := _problem_with(hint):  # such as an enum of floats
+            if problem := problem_for_msgspec(hint):  # such as an enum of floats
                 return self._by_pydantic(hint, problem)
             return Form(hint)
         if inspect.isroutine(kind):  # Pydantic would call it with what it receives
@@ -256,7 +254,7 @@ class _Builder:
     def _wrapped(self, hint: Hint) -> Form:
         """Return the form of an `Annotated`, a `NewType` or an alias."""
         marks = marks_of(hint)
-        if any(map(_is_for_pydantic, marks)):
+        if any(map(is_for_pydantic, marks)):
             return self._marked_for_pydantic(hint)
         if is_alias(hint) and _may_be_recursive(hint):
             return self._by_pydantic(hint, "only a class may contain itself")
@@ -264,7 +262,7 @@ class _Builder:
         constraints = tuple(each for each in marks if isinstance(each, msgspec.Meta))
         if isinstance(inner, PydanticForm):  # another mark may give it a schema
             is_marked = any(hasattr(each, "__get_pydantic_core_schema__") for each in marks)
-            if is_marked or any(map(_is_constraint, constraints)):
+            if is_marked or any(map(is_constraint, constraints)):
                 return PydanticForm(hint, self._label)
             return inner
         form = copy.copy(inner)  # it shares `parts`, which a recursive class has yet to fill
@@ -282,7 +280,7 @@ class _Builder:
         tag of a union. They must not turn bytes into UTF-8 text.
         """
         inner = one_layer_less(hint)
-        limits = _length_limits(marks_of(hint))
+        limits = length_limits(marks_of(hint))
         if limits is None:
             return self._by_pydantic(hint)
         limited_bytes = Annotated[bytes, msgspec.Meta(**limits)]
@@ -296,7 +294,7 @@ class _Builder:
         while is_alias(inner):
             inner = one_layer_less(inner)
         is_union = get_origin(inner) in UNIONS and place.has_alternatives
-        if is_union and not limits and _differs_in_pydantic(inner):
+        if is_union and not limits and differs_in_pydantic(inner):
             return self._choice(self._by_pydantic(hint), _flattened(self._members(inner)))
         return self._by_pydantic(hint)
 
@@ -318,7 +316,7 @@ class _Builder:
         return ConvertedForm(hint, conversion, sent_as)
 
     def _array(self, hint: Hint, kind: type, item: Hint) -> Form:
-        form = ArrayForm(hint, _ARRAYS[kind], [self.form(item)])
+        form = ArrayForm(hint, ARRAYS[kind], [self.form(item)])
         if kind is abc.Iterable:  # msgspec does not know it
             self._make_converted(form)
         hashes = [each.__hash__ for each in form.parts[0].classes]
@@ -354,7 +352,7 @@ class _Builder:
         label = self._label
         for field in form.fields:
             self._label = f"{shown(record.hint)}.{field.name}: "
-            if is_field_info(field.default) or _describes_field(field.hint):
+            if is_field_info(field.default) or describes_field(field.hint):
                 raise self._refusal("Pydantic's Field cannot give it a default or an alias")
             form.parts.append(self.form(field.hint))
         self._label = label
@@ -379,7 +377,7 @@ class _Builder:
         whole = self._by_pydantic(hint, problem)
         if all(isinstance(self._joined(each), PydanticForm) for each in others):
             return whole
-        if _differs_in_pydantic(hint) or _problem_for_pydantic(whole):
+        if differs_in_pydantic(hint) or _problem_for_pydantic(whole):
             return self._choice(whole, members)
         return whole
 
@@ -437,15 +435,6 @@ def _flattened(members: list[Form]) -> list[Form]:
     return flat
 
 
-def _problem_with(hint: Hint) -> str:
-    """Return why msgspec refuses a hint; empty: it does not."""
-    try:
-        msgspec.json.Decoder(hint)
-    except _HINT_ERRORS as exc:
-        return str(exc).partition(" - type `")[0]
-    return ""
-
-
 def _ambiguity_of(union: UnionForm) -> str:
     """Return why a received value would not show its member; empty: it would."""
     sent = [place_of(each.outline()).classes for each in union.parts]
@@ -453,7 +442,7 @@ def _ambiguity_of(union: UnionForm) -> str:
         others = sent[:index] + sent[index + 1 :]
         if isinstance(member, ConvertedForm) and any(sent[index] & each for each in others):
             return f"{shown(member.hint)} is sent like another member"
-    if "Struct" in (problem := _problem_with(union.outline())):
+    if "Struct" in (problem := problem_for_msgspec(union.outline())):
         return "its members are sent alike; give each class a field with a Literal tag"
     return problem
 
@@ -478,99 +467,11 @@ def _tags_of(record: Record, key: str) -> tuple[Plain, ...]:
     return ()
 
 
-def _differs_in_pydantic(union: Hint) -> bool:
-    """Return True if Pydantic would send a part of a union otherwise than its form does."""
-    for hint in hints_in(union, in_models=False):
-        kind = origin_of(hint)
-        if kind in _OTHERWISE_IN_PYDANTIC:
-            return True
-        if get_args(hint) and kind in _MAPS and get_args(hint)[0] is not str:
-            return True  # it writes each key as text, also in msgpack
-        if any(map(_holds_any, get_args(hint))):
-            return True
-        record = record_of(hint)
-        if record and not record.is_pydantic and _has_own_rules(record):
-            return True
-    return False
-
-
-def _has_own_rules(record: Record) -> bool:
-    """Return True for a class of which Pydantic would not make the object that was sent."""
-    if record.has_post_init:  # it would change a result a second time
-        return True
-    for field, place in places_in(record):
-        has_unfit_default = field.default is None and NoneType not in place.classes
-        if has_unfit_default or not field.is_in_init or _holds_any(field.hint):
-            return True
-    return False
-
-
-def _holds_any(hint: Hint) -> bool:
-    """Return True for a container without type arguments."""
-    return hint in (*_ARRAYS, *_MAPS)
-
-
 def _conversion_of_members(hint: Hint) -> Conversion:
     """Return the conversion of a `Literal` with members of enums, which msgspec does not know."""
     members = dict(zip(literals_of(hint), get_args(hint), strict=True))
     sent_as = Literal[tuple(members)]  # type: ignore[valid-type]
     return Conversion(sent_as, lambda each: getattr(each, "value", each), members.__getitem__)
-
-
-def _is_constraint(mark: object) -> bool:
-    is_meta = isinstance(mark, msgspec.Meta)
-    return is_meta and any(getattr(mark, name) is not None for name in _CONSTRAINTS)
-
-
-def _is_for_pydantic(mark: object) -> bool:
-    kind = mark if isinstance(mark, type) else type(mark)
-    packages = {each.__module__.partition(".")[0] for each in kind.__mro__}
-    return not packages.isdisjoint({"pydantic", "annotated_types"})
-
-
-def _length_limits(marks: tuple[Any, ...]) -> dict[str, Any] | None:
-    """Return the limits of a length in Pydantic's marks; None if they have any other rule."""
-    rules = []
-    for mark in marks:
-        if is_field_info(mark):
-            rules += mark.metadata
-        else:
-            rules.append(mark)
-    limits: dict[str, Any] = {}
-    for rule in rules:
-        if type(rule).__name__ not in _LENGTH_RULES:
-            return None
-        limits |= dataclasses.asdict(rule)
-    return limits
-
-
-def _describes_field(hint: Hint) -> bool:
-    """Return True if a `Field(...)` in a hint says what only the class around it can honour."""
-    for info in filter(is_field_info, marks_of(hint)):
-        has_alias = info.validation_alias or info.serialization_alias
-        if has_alias or info.exclude or not info.is_required():
-            return True
-    return False
-
-
-def _needs_pydantic(record: Record) -> bool:
-    """Return True for a class that only Pydantic reads as it is written."""
-    if record.is_pydantic:
-        return True
-    fields = record.fields.values()
-    declared = getattr(record.kind, "__dataclass_fields__", {}).values()
-    if any("InitVar" in str(each.type) for each in declared):
-        raise UsageError(f"{shown(record.hint)} cannot be carried: its objects keep no InitVar")
-    if getattr(record.kind, "__pydantic_config__", {}).get("arbitrary_types_allowed"):
-        # Only this configuration lets Pydantic skip an unknown member, as in `str | IO[bytes]`.
-        for hint in hints_in(*(each.hint for each in fields), in_records=False):
-            if origin_of(hint) in UNIONS:
-                others = place_of(hint).classes - place_of(hint).records.keys()
-                if _problem_with(union_of([*others, None])):
-                    return True
-    if not (declared or record.is_dict):  # Pydantic reads no other class; see `_record`
-        return False
-    return any(is_field_info(each.default) or _describes_field(each.hint) for each in fields)
 
 
 def _may_be_recursive(hint: Hint) -> bool:

@@ -19,8 +19,8 @@ import msgspec
 from libevrpc.encoding.hints import union_of
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, Plain
 from libevrpc.encoding.typed.own_types import conversion_of
-from libevrpc.encoding.typed.places import Place, literals_of, place_of, places_in
-from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
+from libevrpc.encoding.typed.places import Place, place_of, places_in
+from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, literals_of, record_of
 
 VALUE: Final = 100
 """What a value without a type takes at most. A field that is not sent counts as one."""

@@ -25,8 +25,8 @@ from libevrpc.encoding.hints import (
 from libevrpc.encoding.typed.contents import put
 from libevrpc.encoding.typed.other_types import BYTES, JSON_SCALARS, Plain, is_array
 from libevrpc.encoding.typed.own_types import conversion_of
-from libevrpc.encoding.typed.places import hints_in, literals_of
-from libevrpc.encoding.typed.records import Record, record_of
+from libevrpc.encoding.typed.places import hints_in
+from libevrpc.encoding.typed.records import Record, literals_of, record_of
 
 _EXAMPLES: dict[type, Plain] = {
     str: "",

@@ -7,10 +7,17 @@ from functools import cached_property, lru_cache
 from types import NoneType
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
 
-from libevrpc.encoding.hints import UNIONS, Hint, bare, marks_of, one_layer_less, origin_of
+from libevrpc.encoding.hints import UNIONS, Hint, marks_of, one_layer_less, origin_of
 from libevrpc.encoding.typed.other_types import BYTES, Plain, is_model
 from libevrpc.encoding.typed.own_types import conversion_of
-from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of, records_among
+from libevrpc.encoding.typed.records import (
+    KEPT_MAX,
+    Field,
+    Record,
+    literals_of,
+    record_of,
+    records_among,
+)
 
 IMPORT_IT = "define or import it at the top level of the module, not for a type checker alone"
 """The advice for an annotation that cannot be read."""
@@ -48,13 +55,6 @@ def hints_in(*given: Hint, in_models: bool = True, in_records: bool = True) -> I
 def records_in(*hints: Hint) -> list[Record]:
     """Return the classes in these hints that are sent as their fields, at any depth."""
     return records_among(each for each in hints_in(*hints) if isinstance(each, type))
-
-
-def literals_of(hint: Hint) -> tuple[Plain, ...]:
-    """Return the values of a `Literal` as they are sent; nothing for any other hint."""
-    if get_origin(bare(hint)) is not Literal:
-        return ()
-    return tuple(getattr(each, "value", each) for each in get_args(bare(hint)))
 
 
 class _Parts(NamedTuple):

@@ -22,9 +22,9 @@ from libevrpc.encoding.typed.comparison import Comparison
 from libevrpc.encoding.typed.definitions import own_doc
 from libevrpc.encoding.typed.forms import Form, WireTypes, forms_in
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, Value, has_items, is_model
-from libevrpc.encoding.typed.places import literals_of, place_of, places_in
+from libevrpc.encoding.typed.places import place_of, places_in
 from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, at, unfit_for
-from libevrpc.encoding.typed.records import Field, Record, record_of
+from libevrpc.encoding.typed.records import Field, Record, literals_of, record_of
 from libevrpc.encoding.typed.untyped import write_untyped
 from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, to_plain
 

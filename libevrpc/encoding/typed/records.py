@@ -35,6 +35,7 @@ from libevrpc.encoding.hints import (
 )
 from libevrpc.encoding.typed.other_types import (
     FieldInfo,
+    Plain,
     Value,
     is_model,
     is_pydantic_class,
@@ -106,8 +107,7 @@ class Field:
     @property
     def is_tag(self) -> bool:
         """Whether it is a `Literal` with one value, by which a union may choose its class."""
-        origin: Hint = get_origin(bare(self.hint))
-        return origin is Literal and len(get_args(bare(self.hint))) == 1
+        return len(literals_of(self.hint)) == 1
 
     @property
     def read_path(self) -> KeyPath:
@@ -463,6 +463,13 @@ def _read_paths(name: str, alias: Any, config: Config) -> tuple[KeyPath, ...]:
     if config.get("populate_by_name") or config.get("validate_by_name"):
         paths.append((name,))
     return tuple(paths)
+
+
+def literals_of(hint: Hint) -> tuple[Plain, ...]:
+    """Return the values of a `Literal` as they are sent; nothing for any other hint."""
+    if get_origin(bare(hint)) is not Literal:
+        return ()
+    return tuple(getattr(each, "value", each) for each in get_args(bare(hint)))
 
 
 def _is_typed_dict(kind: Hint) -> bool:
