@@ -63,10 +63,10 @@ def mark_of(kind: type) -> Mark | None:
     return _marks.get(kind)
 
 
-def is_declared(name: str) -> bool:
-    """Return True if this process has a typed service of this name."""
+def declarations_of(name: str) -> list[type]:
+    """Return the classes with which this process declares a typed service of this name."""
     classes = filter(None, (each() for each in _marks.keyrefs()))
-    return any(_marks[each].name == name for each in classes)
+    return [each for each in classes if _marks[each].name == name]
 
 
 def services_in(kind: type) -> list[type]:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError, EncodeError
 
-from libevrpc.call.service import is_declared
+from libevrpc.call.service import declarations_of
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionFactory, ConnectionOptions
 from libevrpc.client.status_retries import StatusRetries
@@ -178,9 +178,15 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
     label = f"{service}.{method}"
 
     # A plain object may take a dataclass as a dict, and then runs no `__post_init__`.
-    is_typed = is_declared(service)
+    declarations = declarations_of(service)
+    is_typed = bool(declarations)
+    restore_bytes = None
     if is_typed:
+        from libevrpc.call.contract import bytes_restorer
         from libevrpc.encoding.typed.codec import check_by_name
+
+        if content_type == ContentType.MSGPACK:
+            restore_bytes = bytes_restorer(declarations, method)
 
     def encode(request: Any) -> bytes:
         if is_typed:
@@ -189,7 +195,8 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
         return encode_arguments(tuple(positional), keywords, content_type)
 
     def parse(body: bytes) -> Any:
-        return decode_value(body, content_type)
+        reply = decode_value(body, content_type)
+        return reply if restore_bytes is None else restore_bytes(reply)
 
     typed = parse if result is None else _typed(parse, label, result, content_type)
     encoder = PrpcEncoder(service, method, content_type)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.live
 LIMIT = 2**20
 FEW, MANY = 1000, 5000
 """An empty set takes one byte in a message, and about 300 in memory."""
-REFUSED = f"decoded_bytes_max is {LIMIT}"
+REFUSED = f"more than {LIMIT} bytes of memory"
 
 
 @libevrpc.service
@@ -51,6 +51,7 @@ def test_a_server_limits_its_requests(limited, wire, content_type):
             with pytest.raises(RpcError, match=REFUSED) as caught:
                 call([[]] * MANY)
             assert caught.value.errno == 1003
+            assert "raise the server's decoded_bytes_max" in caught.value.text
         assert len(sets.make(MANY)) == MANY  # the client has a limit of its own
 
 
@@ -77,4 +78,5 @@ def test_a_client_limits_its_replies(wire):
             with pytest.raises(RpcError, match=REFUSED) as caught:
                 call(MANY)
             assert caught.value.errno == 2002
+            assert "raise the client's decoded_bytes_max" in caught.value.text
         assert sets.count([set()] * MANY) == MANY  # another server of this class has a limit

@@ -202,6 +202,14 @@ def test_tinyrpc_applies_serializers_and_post_init_once(site, codec):
             assert vars(seen.pop().login) == vars(visit.login)
 
 
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+def test_a_call_by_name_gets_the_bytes_in_a_union(site, wire):
+    uploads = [Upload(b"abcd"), Upload(b"<svg/>"), Upload(b"\xff")]
+    call = site.client(wire).call
+    assert call("Echoes.source", uploads, result=list[Upload]) == uploads
+    assert [each["data"] for each in call("Echoes.source", uploads)] == [u.data for u in uploads]
+
+
 @pytest.mark.parametrize("codec", ["json", "msgpack"])
 def test_tinyrpc_carries_the_bytes_in_a_union(site, codec):
     settings = site._settings | {"wire": "tinyrpc", "codec": codec}  # noqa: SLF001

@@ -374,6 +374,27 @@ def test_an_excluded_field_that_would_change_is_not_left_out():
         passed(hashed, hashed(x="a"))
 
 
+def test_an_excluded_field_that_is_invalid_does_not_become_its_default():
+    model = one(Literal["admin", "guest"], Field("admin", exclude=True))
+    (value := model()).x = "gust"
+    with failing("it.x: "):
+        passed(model, value)
+
+
+def test_each_child_looks_at_a_circle_only_once():
+    looks = []
+
+    class Children(list):
+        def __iter__(self):
+            looks.append(self)
+            return super().__iter__()
+
+    root = Node()
+    root.children = Children(Node(parent=root) for _ in range(100))
+    assert passed(list[Node], root.children[:]) == [Node()] * 100
+    assert len(looks) < 20
+
+
 def test_the_usual_clean_ups_are_no_change():
     tags = one(Annotated[list[int], AfterValidator(lambda items: list(set(items)))])
     assert sorted(passed(tags, tags(x=[7, 15])).x) == [7, 15]

@@ -120,7 +120,7 @@ def test_only_the_message_that_takes_the_memory_is_refused(hint, valid, costly, 
     for errno in 1003, 2002:
         codec = Codec(hint, "it", errno).limited(10_000_000)
         assert codec.decode(encode(valid, kind), kind) is not None
-        with pytest.raises(RpcError, match=r"count by the memory.*decoded_bytes_max is 10000000"):
+        with pytest.raises(RpcError, match=r"more than 10000000 bytes of memory"):
             codec.decode(encode(costly, kind), kind)
 
 
@@ -145,7 +145,7 @@ def test_a_reply_is_not_charged_for_what_validators_might_refuse(kind):
     codec = Codec(list[Stripped], "it", 2002).limited(4_000_000)
     assert len(codec.decode(encode(texts(1000), kind), kind)) == 1000
     assert len(Stripped.runs) == 10_000  # none ran on trial
-    with pytest.raises(RpcError, match="count by the memory"):
+    with pytest.raises(RpcError, match="bytes of memory"):
         codec.decode(encode(texts(2000), kind), kind)
 
 
@@ -155,7 +155,7 @@ def test_a_request_is_charged_only_for_what_validators_do_refuse(kind):
     assert len(codec.decode(encode({"rows": texts(1000)}, kind), kind)["rows"]) == 1000
     with pytest.raises(RpcError, match=r"rows\[999\]\.f0: Assertion failed"):
         codec.decode(encode({"rows": texts(999) + texts(1, " ")}, kind), kind)
-    with pytest.raises(RpcError, match="count by the memory"):
+    with pytest.raises(RpcError, match="bytes of memory"):
         codec.decode(encode({"rows": texts(1000, " ")}, kind), kind)
 
 
@@ -167,7 +167,7 @@ def test_the_rows_of_a_call_by_name_are_not_charged_for_errors():
 def test_a_higher_limit_admits_more_values_than_plain_objects_may_have(kind):
     message = encode([0] * (BYTES_MAX // 100 + 1), kind)
     assert Codec(list[int]).limited(2 * BYTES_MAX).decode(message, kind)
-    with pytest.raises(RpcError, match=f"decoded_bytes_max is {BYTES_MAX}"):
+    with pytest.raises(RpcError, match=f"more than {BYTES_MAX} bytes"):
         Codec(list[int]).decode(message, kind)
     assert ServerSettings().decoded_bytes_max == ClientSettings().decoded_bytes_max == BYTES_MAX
 

@@ -1,6 +1,7 @@
 """Each shortcut gives the messages, values and errors of the general way."""
 
 import random
+from collections import OrderedDict
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -8,7 +9,15 @@ from typing import Annotated, Any
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, SecretStr, field_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    Field,
+    Json,
+    PlainSerializer,
+    SecretStr,
+    field_validator,
+)
 
 from libevrpc import RpcError
 from libevrpc.encoding.typed import codec, plans
@@ -168,6 +177,35 @@ def test_what_a_dump_would_lose_arrives():
     for hint, value in (Item, item := Item()), (Order, Order(email="a", items=[item])):
         item.tags = iter(["a"])
         assert "tags=['a']" in repr(passed(hint, value))
+
+
+@pytest.mark.parametrize(
+    ("options", "hint_around", "around"),
+    [
+        ({"exclude": True}, lambda model: model, lambda value: value),
+        ({}, lambda model: OrderedDict[str, model], lambda value: OrderedDict(a=value)),
+        ({}, lambda model: Json[model], lambda value: "{}"),
+    ],
+)
+def test_the_receivers_factory_does_not_replace_the_senders(options, hint_around, around):
+    where = ["client"]
+    inner = one(str, Field(default_factory=lambda: where[0], **options))
+    outer = one(hint_around(inner))
+    message = Codec(outer).encode(value := outer(x=around(inner())))
+    where[0] = "server"
+    assert Codec(outer).decode(message) == value
+
+
+def test_a_serializer_of_models_sets_no_fields():
+    model = one(Annotated[list[Item], PlainSerializer(lambda x: [each.model_dump() for each in x])])
+    assert not passed(model, model(x=[Item()])).x[0].model_fields_set
+
+
+def test_no_validator_sees_the_mask_of_a_secret():
+    seen = []
+    model = one(Annotated[SecretStr, AfterValidator(lambda x: seen.append(x) or x)])
+    passed(model, model(x="a"))
+    assert set(seen) == {SecretStr("a")}
 
 
 def test_a_class_cannot_hide_a_change_by_its_own_equality():

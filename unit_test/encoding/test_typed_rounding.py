@@ -64,6 +64,7 @@ def numbers(rng, count=8):
             lambda rng: dict(zip("abc", [0.3 * rng.random() + n for n in (1, 2, 3)], strict=True)),
         ),
         (float, lambda x: x / 7 * 7 * 0.1 * 10, lambda rng: rng.random()),
+        (np.ndarray, lambda x: x / (np.linalg.norm(x) + 1e-8), lambda rng: np.array(numbers(rng))),
         (np.ndarray, lambda x: x / x.sum(), lambda rng: np.array(numbers(rng))),
     ],
 )
@@ -82,7 +83,7 @@ def test_a_value_that_changes_only_by_rounding_is_sent(hint, change, make, kind)
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8", "c8"])
 def test_an_array_has_the_tolerance_of_its_dtype(dtype):
     _, unit = changing(np.ndarray, lambda x: x / np.linalg.norm(x))
-    _, longer = changing(np.ndarray, lambda x: x * (1 + float(np.finfo(x.dtype).eps) ** 0.5))
+    _, longer = changing(np.ndarray, lambda x: x * (1 + 4 * float(np.finfo(x.dtype).eps) ** 0.35))
     rng = np.random.default_rng(1)
     for _ in range(30):
         assert passed(unit, unit(rng.random((4, 4)).astype(dtype))).x.dtype == dtype
@@ -118,8 +119,10 @@ def test_weights_in_the_fields_of_models_are_sent():
         (float, lambda x: x / 2, 1e-300),
         (list[float], lambda x: [each + 1 for each in x], [1.8e9, 1.9e9]),
         (list[float], lambda x: [each + 0.5 for each in x], [1e6, 4.0]),
-        (list[float], lambda x: [each * 1.000001 for each in x], [0.1, 0.2]),
+        (list[float], lambda x: [each * 1.00001 for each in x], [0.1, 0.2]),
         (list[float], lambda x: [x[0], x[1] + 1], [math.inf, 1.0]),
+        (dict[str, float], lambda x: x | {"rate": x["rate"] / 100}, {"at": 1.7e9, "rate": 5.0}),
+        (np.ndarray, lambda x: x + 1, np.array([1.8e9])),
         (list[int], lambda x: [each + 1 for each in x], [10**18]),
         (np.ndarray, lambda x: x / 255, np.array([0.0, 255.0])),
         (np.ndarray, lambda x: x / 255, np.array([math.nan, 255.0])),
@@ -137,6 +140,18 @@ def test_any_other_change_is_refused(hint, change, value):
             pytest.raises(RpcError, match=r"it\.x.*would arrive changed"),
         ):
             passed(cls, cls(x=value))
+
+
+def test_standard_scores_of_float32_are_sent():
+    _, scores = changing(np.ndarray, lambda x: (x - x.mean()) / x.std())
+    rng = np.random.default_rng(1)
+    for _ in range(50):
+        assert passed(scores, scores((100 + rng.random(50)).astype("f4"))).x.shape == (50,)
+
+
+def test_a_serializer_that_rounds_is_avoided():
+    model = one(Annotated[list[float], PlainSerializer(lambda x: [round(each, 8) for each in x])])
+    assert passed(model, model(x=[1 / 3])).x == [1 / 3]
 
 
 def test_missing_numbers_are_equal():

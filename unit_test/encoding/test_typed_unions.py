@@ -11,14 +11,17 @@ from typing import Annotated, Any, Literal
 import jsonschema
 import msgpack
 import numpy as np
+import pydantic
 import pytest
 from pydantic import AfterValidator, Field
 from typing_extensions import TypeAliasType
 
 from libevrpc import RpcError
 from libevrpc.encoding.conversion import converter
+from libevrpc.encoding.typed.bytes_as_text import with_bytes
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
 from libevrpc.encoding.typed.json_schemas import schemas_of
+from libevrpc.encoding.typed.places import place_of
 from unit_test.support.codecs import BOTH, failing, one, passed, returned, shown
 from unit_test.support.typed import TYPES, Card, Link, Part, Upload, exactly
 
@@ -111,6 +114,9 @@ def counted(data):
         (Part | Mapping[str, bytes], lambda data: {"a": data}),
         (list[int] | list[bytes], lambda data: [data]),
         (Counted | Link, counted),
+        (list[Tagged | Link], lambda data: [Link("a"), Tagged(data)]),
+        (dict[str, Tagged | Part], lambda data: {"a": Tagged(data), "b": Part(weight=1)}),
+        (Annotated[Source, Field(union_mode="left_to_right")], Upload),
         (Archive, lambda data: Archive([Archive([Upload(data), Upload(b"a")])])),
         (Annotated[bytes | None, Field(description="a", max_length=9)], bytes),
         (Annotated[Tagged | OtherTagged, Field(discriminator="kind")], Tagged),
@@ -124,6 +130,9 @@ def test_bytes_arrive_as_bytes(hint, make, data, kind):
     by_name = Codec(hint, "it", 2002).encode_checked(value, kind)
     untyped = json.loads(by_name) if kind == JSON else msgpack.unpackb(by_name)
     assert converter(hint, from_json=kind == JSON)(untyped) == value
+    if kind == MSGPACK:
+        with_own_bytes = msgpack.unpackb(msgpack.packb(Codec(hint).checked(value, for_json=True)))
+        assert with_bytes(untyped, place_of(hint)) == with_own_bytes
 
 
 def test_json_has_base64_and_its_schema_says_so():
@@ -134,9 +143,12 @@ def test_json_has_base64_and_its_schema_says_so():
     assert received(bytes | str, "YQ==") == b"a"
     assert received(bytes | str, "no base64") == "no base64"
     assert received(str | bytes, "YQ==") == "YQ=="
+    assert received(bytes | Literal["auto"], "auto") == "auto"
+    assert received(list[Tagged | Link], [{"data": "YQ=="}]) == [Tagged(b"a")]
     with failing("it.data: Invalid base64"):
         received(Source, {"data": "no base64"})
-    [schema], components = schemas_of([], [list[Source | Part | None]])
+    [schema, quick], components = schemas_of([], [list[Source | Part | None], list[Tagged | Link]])
+    assert (quick["type"], len(quick["items"]["anyOf"])) == ("array", 2)
     assert components["Upload"]["properties"]["data"]["contentEncoding"] == "base64"
     described = jsonschema.Draft202012Validator(schema | {"components": {"schemas": components}})
     assert described.is_valid([data, {"url": "a"}, {"weight": 1}, None])
@@ -152,9 +164,26 @@ def test_msgpack_has_text_only_where_it_means_the_same():
         assert send(str | bytes, b"a") == b"a"
         assert send(str | bytes, b"") == b""
         assert send(Part | dict[str, Any], {"a": b"a", "b": {1: 2}}) == {"a": b"a", "b": {1: 2}}
+        for item in {"a": b"a"}, {"b": {1: 2}}, {"c": b""}:
+            value = [Part(weight=1), item]
+            assert send(list[Part | dict[str, Any]], value) == value
         unfit = make_dataclass("Unfit", [("name", str), ("size", int, None)])
         assert send(unfit | Link, unfit("a")) == unfit("a")
     assert Codec(Source).checked(Upload(b"abcd"), for_json=True)["data"] == b"abcd"
+
+
+@pytest.mark.parametrize(
+    ("hint", "reply"),
+    [
+        (str | bytes, "abcd"),
+        (pydantic.Base64Bytes | Upload, "abcd"),
+        (one(bytes) | Upload, {"x": "abcd"}),
+        (make_dataclass("Text", [("data", str)]) | Upload, {"data": "abcd"}),
+        (dict[str, str] | Upload, {"data": "abcd"}),
+    ],
+)
+def test_a_call_by_name_keeps_what_may_be_text(hint, reply):
+    assert with_bytes(reply, place_of(hint)) == reply
 
 
 @BOTH
@@ -214,6 +243,16 @@ def test_a_member_that_would_arrive_as_another_is_refused(kind):
 def test_the_switch_sends_a_member_that_arrives_changed(monkeypatch):
     monkeypatch.setenv("LIBEVRPC_COMPAT", "0.2")
     assert passed(Bill | Named | one(int), Bill(10_000)).total == 1
+
+
+@BOTH
+def test_a_list_names_the_item_that_does_not_fit(kind):
+    for send in passed, returned:
+        assert send(list[Tagged | Link], iter([Link("a")]), kind) == [Link("a")]
+        with failing("it[1].data: Expected `bytes`"):
+            send(list[Tagged | Link], [Link("a"), Tagged(5)], kind)
+        with failing("it: Expected `array`"):
+            send(list[Tagged | Link], 5, kind)
 
 
 @BOTH

@@ -32,6 +32,7 @@ from libevrpc.encoding.hints import (
     shown,
     union_of,
 )
+from libevrpc.encoding.typed.choice_lists import ChoiceListForm
 from libevrpc.encoding.typed.choices import ChoiceForm
 from libevrpc.encoding.typed.forms import (
     AnyForm,
@@ -50,6 +51,7 @@ from libevrpc.encoding.typed.libraries import (
     HINT_ERRORS,
     MAPS,
     describes_field,
+    differs_beyond_bytes,
     differs_in_pydantic,
     is_constraint,
     is_for_pydantic,
@@ -89,7 +91,7 @@ def check_hint(hint: Hint) -> None:
         if each.classes & {msgspec.Raw, msgspec.msgpack.Ext}:
             text = "msgspec's Raw and Ext cannot be carried, since they differ in JSON and msgpack"
             raise UsageError(text)
-        if isinstance(each, ChoiceForm):
+        if isinstance(each, ChoiceForm | ChoiceListForm):
             read_alone += each.parts
     try:
         for each in read_alone:
@@ -190,7 +192,19 @@ class _Builder:
 
     def form(self, hint: Hint) -> Form:
         """Return the form of a hint, in which one adapter reads a whole list or dict of models."""
-        return self._joined(self._single(hint))
+        return self._joined_choices(self._joined(self._single(hint)))
+
+    def _joined_choices(self, form: Form) -> Form:
+        """Let Pydantic try a list or a dict of a union first, if it may give the same values."""
+        is_list = type(form) is ArrayForm and form.make is list
+        is_dict = isinstance(form, MapForm) and form.parts[0].hint is str
+        if form.constraints or not (is_list or is_dict):
+            return form
+        item = form.parts[-1]
+        if not isinstance(item, ChoiceForm) or not item.chooser or differs_beyond_bytes(item.hint):
+            return form
+        hint = GenericAlias(list, item.hint) if is_list else GenericAlias(dict, (str, item.hint))
+        return ChoiceListForm(form, item, PydanticForm(hint, self._label))
 
     def _joined(self, form: Form) -> Form:
         """Pass a list or a dict of Pydantic's parts to Pydantic, whose loop is far quicker."""

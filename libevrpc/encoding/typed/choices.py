@@ -10,10 +10,10 @@ that makes a difference, Pydantic only chooses the member, and the member's form
 3. Otherwise, as with binary data, the members are tried in turn. Those that know more of the
    value's keys come first.
 
-In JSON, a member with bytes is tried before Pydantic, which would take their base64 for the data.
+In JSON, step 2 is not for a member with bytes, since Pydantic would take their base64 for the data.
 
 In msgpack, peers of 0.3.0 read only text here. So bytes are sent as text if they are valid UTF-8,
-and if the receiver reads that text as the same bytes.
+and if the receiver reads that text as the same bytes (bytes_as_text.py).
 
 If the first step does not settle it, the sender reads a value back, and refuses one that would
 arrive as another member.
@@ -24,7 +24,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Callable, Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from math import inf
 
 import msgpack
@@ -32,10 +32,11 @@ import msgspec
 
 from libevrpc import compat
 from libevrpc.encoding.hints import Hint
+from libevrpc.encoding.typed.bytes_as_text import with_text
 from libevrpc.encoding.typed.comparison import Comparison
 from libevrpc.encoding.typed.forms import Form, PydanticForm, UnionForm, WireTypes, forms_in
 from libevrpc.encoding.typed.other_types import BYTES, Plain, Value
-from libevrpc.encoding.typed.places import Place, place_of
+from libevrpc.encoding.typed.places import place_of
 from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, unfit_for
 from libevrpc.encoding.typed.readers import Reader
 from libevrpc.encoding.typed.shapes import Shape, as_data, unknown_keys
@@ -65,7 +66,7 @@ class ChoiceForm(UnionForm):
     def __init__(self, hint: Hint, parts: list[Form], chooser: PydanticForm | None) -> None:
         super().__init__(hint, parts)
         self.is_native = False
-        self._chooser = chooser
+        self.chooser = chooser
         self._place = place_of(hint)
         self._readers = {member: Reader(member) for member in parts}
         self._shapes = {member: Shape(member) for member in parts}
@@ -79,6 +80,11 @@ class ChoiceForm(UnionForm):
                 if type(form) is Form and not form.classes.isdisjoint(BYTES):
                     found.add(member)
         return found
+
+    @property
+    def may_send_text(self) -> bool:
+        """Whether bytes within it may travel as text in msgpack."""
+        return bool(self.chooser and self._with_bytes)
 
     def wire_type(self, wires: WireTypes) -> Hint:
         """See `Form`."""
@@ -96,27 +102,14 @@ class ChoiceForm(UnionForm):
 
     def read(self, value: Value, how: Reading) -> Value:
         """See `Form`."""
-        message = _as_message(value, how)
+        message = as_message(value, how)
         how = Reading(how.is_result, how.is_json, in_choice=True)
         data = _untyped(message, how.is_json)
         member = self._only_member_for(data)
-        failures: dict[Form, UnfitError] = {}
+        make = _Once(partial(self._read_as, message, how))
         if member is not None:
-            try:
-                return self._read_as(message, how, member)
-            except UnfitError as error:
-                failures[member] = error
-
-        def make(form: Form) -> Value:
-            # Reading it again would double the work at each level of a class that contains itself.
-            if form in failures:
-                raise failures[form]
-            try:
-                return self._read_as(message, how, form)
-            except UnfitError as error:
-                failures[form] = error
-                raise
-
+            with contextlib.suppress(UnfitError):  # Pydantic takes more, such as "1" for a number
+                return make(member)
         if how.is_json and self._with_bytes:
             return self._chosen_with_base64(make, data)
         return self._chosen(make, data)
@@ -137,7 +130,7 @@ class ChoiceForm(UnionForm):
             value = list(value)
         if self._place.record_for(type(value)):
             return value
-        return self._chosen(lambda form: form.complete(value), as_data(value))
+        return self._chosen(_Once(lambda form: form.complete(value)), as_data(value))
 
     def _read_as(self, message: msgspec.Raw, how: Reading, form: Form) -> Value:
         if isinstance(form, PydanticForm):
@@ -150,21 +143,11 @@ class ChoiceForm(UnionForm):
 
     def _chosen_with_base64(self, make: Make, data: Plain) -> Value:
         """Do `_chosen`, but never let Pydantic make a member that has bytes."""
-        refusal = None
-        try:
-            member, made = self._first_fitting(make, data)
-            if member in self._with_bytes:
-                return made
-        except UnfitError as error:
-            refusal = error
-        # Pydantic takes more than msgspec does, such as "1" for a number.
-        with contextlib.suppress(UnfitError):
+        with contextlib.suppress(Exception):  # a `__post_init__` may have got base64 as its data
             chosen = self._by_pydantic(make)
             if not (self._may_have_bytes(chosen) or self._drops_keys(chosen, data)):
                 return chosen
-        if refusal:
-            raise refusal
-        return made
+        return self._first_fitting(make, data)
 
     def _may_have_bytes(self, value: Value) -> bool:
         return not self._with_bytes.isdisjoint(self.nearest_members(value) or self.parts)
@@ -183,22 +166,21 @@ class ChoiceForm(UnionForm):
         try:
             return self._by_pydantic(make)
         except UnfitError:
-            _, made = self._first_fitting(make, data)
-            return made
+            return self._first_fitting(make, data)
 
     def _by_pydantic(self, make: Make) -> Value:
         """Return the value of the member that Pydantic chooses; raise UnfitError for none."""
-        if self._chooser is None:
+        if self.chooser is None:
             raise UnfitError("Pydantic does not know this union")
-        chosen = make(self._chooser)
+        chosen = make(self.chooser)
         members = self.nearest_members(chosen)
         if len(members) == 1 and not isinstance(members[0], PydanticForm):
             with contextlib.suppress(UnfitError):  # it has Pydantic's form, such as text for bytes
                 return make(members[0])
         return chosen
 
-    def _first_fitting(self, make: Make, data: Plain) -> tuple[Form, Value]:
-        """Return the first member that takes the value, and what it has made of it.
+    def _first_fitting(self, make: Make, data: Plain) -> Value:
+        """Return what the first member that takes the value makes of it.
 
         A member that has all its required keys in the value is the one that was meant. If it
         refuses the value, no member that would drop more keys gets it.
@@ -210,7 +192,7 @@ class ChoiceForm(UnionForm):
             if unknown > unknown_max:
                 break
             try:
-                return member, make(member)
+                return make(member)
             except UnfitError as error:
                 errors.append(error)
                 if self._is_meant(member, data):
@@ -287,6 +269,8 @@ class ChoiceForm(UnionForm):
         """
         members = self.nearest_members(value) or self.parts
         if len(members) > 1:
+            # Any member would pass an argument's bytes on, but only its own would make them text.
+            members = sorted(members, key=lambda each: each not in self._with_bytes)
             members = [member for _, member in self._ranked(members, as_data(value))]
         for member in members:
             try:
@@ -297,17 +281,17 @@ class ChoiceForm(UnionForm):
             except UnfitError as error:
                 errors.append(error)
                 continue
-            if self._chooser and member in self._with_bytes and _allows_text(how):
+            if self.chooser and member in self._with_bytes and _allows_text(how):
                 with contextlib.suppress(UnicodeDecodeError):
-                    as_text = _with_text(to_partly_plain(written), self._shapes[member].place)
+                    as_text = with_text(to_partly_plain(written), self._shapes[member].place)
                     yield None, as_text, to_bytes(as_text, False)
             yield member, written, message
 
     def _written_by_pydantic(self, value: Value, how: Writing, error: UnfitError) -> Value:
         """Return Pydantic's form of a value that its member refuses, or raise that refusal."""
-        if self._chooser and (_allows_text(how) or not self._may_have_bytes(value)):
+        if self.chooser and (_allows_text(how) or not self._may_have_bytes(value)):
             with contextlib.suppress(UnfitError):
-                return self._chooser.write(value, how)
+                return self.chooser.write(value, how)
         raise error
 
 
@@ -315,21 +299,7 @@ def _allows_text(how: Writing) -> bool:
     return not (how.is_json or how.keeps_bytes)
 
 
-def _with_text(data: Plain, place: Place) -> Plain:
-    """Return a value with text in the place of its annotated bytes. Raises UnicodeDecodeError."""
-    if isinstance(data, BYTES) and bytes in place.classes:
-        return bytes(data).decode()
-    if isinstance(data, list | tuple):
-        return [_with_text(each, place.item(index)) for index, each in enumerate(data)]
-    if not isinstance(data, dict):
-        return data
-    converted = {}
-    for key, part in data.items():
-        converted[_with_text(key, place.keys)] = _with_text(part, place.field_or_entry(key))
-    return converted
-
-
-def _as_message(value: Value, how: Reading) -> msgspec.Raw:
+def as_message(value: Value, how: Reading) -> msgspec.Raw:
     """Return the part of a message that has a value, which a call by name has decoded already."""
     if type(value) is msgspec.Raw:
         return value
@@ -342,3 +312,22 @@ def _untyped(message: msgspec.Raw | bytes, is_json: bool) -> Plain:
     if is_json:
         return msgspec.json.decode(message)
     return msgspec.msgpack.decode(message)
+
+
+class _Once:
+    """Makes a value at most once as each form. Else each level of nesting would double the work."""
+
+    def __init__(self, make: Make) -> None:
+        self._make = make
+        self._outcomes: dict[Form, tuple[Value, UnfitError | None]] = {}
+
+    def __call__(self, form: Form) -> Value:
+        if form not in self._outcomes:
+            try:
+                self._outcomes[form] = (self._make(form), None)
+            except UnfitError as exc:
+                self._outcomes[form] = (None, exc)
+        value, error = self._outcomes[form]
+        if error:
+            raise error
+        return value

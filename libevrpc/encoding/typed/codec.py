@@ -42,7 +42,8 @@ __all__ = ["JSON", "MSGPACK", "Codec", "check_by_name", "encode", "encode_by_nam
 _INVALID = (*REFUSALS, RecursionError)
 _PROBLEM_CHARACTERS_MAX = 300
 """msgspec quotes a wrong value in full."""
-_HAS_RUN = " (the method has run, but its annotation cannot read the reply)"
+_HAS_RUN = " (the method has run)"
+_HAS_RUN_BUT_DIFFERS = " (the method has run, but its annotation cannot read the reply)"
 _ARGUMENT_WRITINGS = {
     MSGPACK: Writing(Purpose.ARGUMENT, False),
     JSON: Writing(Purpose.ARGUMENT, True),
@@ -120,8 +121,10 @@ class Codec:
             if _is_malformed(exc):
                 text = f"body is not {ContentType(content_type).name}: {exc}"
                 raise RpcError.from_errno(self._errno, text) from None
-            if self._is_result:
+            if self._is_result and isinstance(exc, values.BoundError):
                 raise self._error(exc, _HAS_RUN) from None
+            if self._is_result:
+                raise self._error(exc, _HAS_RUN_BUT_DIFFERS) from None
             if isinstance(exc, _INVALID):
                 raise self._error(exc) from None
             raise  # a fault of a `__post_init__`, which a server logs as its own
@@ -152,6 +155,12 @@ class Codec:
     @cached_property
     def _untyped_reader(self) -> Reader:
         return Reader(self._form)
+
+    @cached_property
+    def may_send_text(self) -> bool:
+        """Whether a union in the hint may send bytes as text, which `with_bytes` undoes."""
+        choices = [each for each in forms_in(self._form) if isinstance(each, ChoiceForm)]
+        return any(each.may_send_text for each in choices)
 
     def count(self, value: Plain) -> int:
         """Return as how many values the result of `convert` counts, up to the limit."""

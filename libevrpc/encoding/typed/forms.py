@@ -18,6 +18,7 @@ reduces the value to what the annotation names.
     PydanticForm    what Pydantic reads           none: a `Schema` knows the rest
     RecordForm      a dataclass and the like      the fields (record_form.py)
     ChoiceForm      a union of similar members    the members (choices.py)
+    ChoiceListForm  a list of such a union        the list's usual form (choice_lists.py)
 """
 
 from __future__ import annotations
@@ -57,8 +58,8 @@ class WireTypes:
     """Makes the wire types of forms for one use.
 
     Args:
-        for_unread: returns the wire type of a part that msgspec is to pass on unread, which is that
-            of a `PydanticForm` or a `ChoiceForm`.
+        for_unread: returns the wire type of a part that msgspec is to pass on unread, since
+            its form chooses how to read it.
         has_defaults: the Structs that stand in for classes have the defaults of those classes.
 
     Attributes:

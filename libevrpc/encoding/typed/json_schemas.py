@@ -11,6 +11,7 @@ import msgspec
 
 from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.builder import form_of
+from libevrpc.encoding.typed.choice_lists import ChoiceListForm
 from libevrpc.encoding.typed.choices import ChoiceForm
 from libevrpc.encoding.typed.client_generators import (
     COMPONENTS,
@@ -68,7 +69,7 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
     every = forms_in(*forms)
     of_parts, of_models = _by_pydantic([e for e in every if isinstance(e, PydanticForm)], mode)
     # msgspec would refuse the union of a `ChoiceForm`, so it describes each member alone.
-    choices = [each for each in every if isinstance(each, ChoiceForm)]
+    choices = [each for each in every if isinstance(each, ChoiceForm | ChoiceListForm)]
     members: list[Form] = []
     for index, choice in enumerate(choices):
         of_parts[choice] = {_CHOICE: index}
@@ -90,7 +91,9 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
             if not _is_json(each[key]):
                 del each[key]
         if _CHOICE in each:
-            each["anyOf"] = [of_members[member] for member in choices[each.pop(_CHOICE)].parts]
+            choice = choices[each.pop(_CHOICE)]
+            parts = [of_members[part] for part in choice.parts]
+            each |= {"anyOf": parts} if isinstance(choice, ChoiceForm) else parts[0]
     return msgspec.to_builtins(found[: len(forms)]), msgspec.to_builtins(components)
 
 

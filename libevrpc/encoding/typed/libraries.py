@@ -27,8 +27,6 @@ MAPS = (dict, abc.Mapping, abc.MutableMapping)
 _CONSTRAINTS = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 _LENGTH_RULES = ("MinLen", "MaxLen", "Len")
 """Classes of the package annotated_types, whose attributes have the names of `msgspec.Meta`."""
-_OTHERWISE_IN_PYDANTIC = (*BYTES, timedelta, Any, object)
-"""Pydantic writes bytes as UTF-8 text, also under `Any`, and a duration with years."""
 HINT_ERRORS = (TypeError, ValueError, AttributeError, SyntaxError, NotImplementedError)
 """What msgspec raises for an annotation."""
 
@@ -85,6 +83,8 @@ def length_limits(marks: tuple[Any, ...]) -> dict[str, Any] | None:
             rules.append(mark)
     limits: dict[str, Any] = {}
     for rule in rules:
+        if getattr(rule, "__dict__", {}).keys() == {"union_mode"}:  # it only chooses a member
+            continue
         if type(rule).__name__ not in _LENGTH_RULES:
             return None
         limits |= dataclasses.asdict(rule)
@@ -101,15 +101,29 @@ def describes_field(hint: Hint) -> bool:
 
 
 def differs_in_pydantic(union: Hint) -> bool:
-    """Return True if Pydantic would send a part of a union otherwise than its form does."""
+    """Return True if Pydantic may send a part of a union otherwise than its form does."""
+    return _may_hold_bytes(union) or differs_beyond_bytes(union)
+
+
+def _may_hold_bytes(union: Hint) -> bool:
+    """Return True if a union has bytes or `Any`. Pydantic writes bytes as UTF-8 text."""
     for hint in hints_in(union, in_models=False):
-        kind = origin_of(hint)
-        if kind in _OTHERWISE_IN_PYDANTIC:
+        inner = list(get_args(hint))
+        if (record := record_of(hint)) and not record.is_pydantic:
+            inner += (field.hint for field in record.fields.values())
+        # A container without type arguments holds `Any`.
+        if hint in (*BYTES, Any, object) or any(each in (*ARRAYS, *MAPS) for each in inner):
             return True
-        if get_args(hint) and kind in MAPS and get_args(hint)[0] is not str:
+    return False
+
+
+def differs_beyond_bytes(union: Hint) -> bool:
+    """Return True if Pydantic would send a part of a union otherwise, even if it has no bytes."""
+    for hint in hints_in(union, in_models=False):
+        if hint is timedelta:  # it writes years, which msgspec does not read
+            return True
+        if get_args(hint) and origin_of(hint) in MAPS and get_args(hint)[0] is not str:
             return True  # it writes each key as text, also in msgpack
-        if any(map(_holds_any, get_args(hint))):
-            return True
         record = record_of(hint)
         if record and not record.is_pydantic and _has_own_rules(record):
             return True
@@ -121,12 +135,9 @@ def _has_own_rules(record: Record) -> bool:
     if record.has_post_init:  # it would change a result a second time
         return True
     for field, place in places_in(record):
-        has_unfit_default = field.default is None and NoneType not in place.classes
-        if has_unfit_default or not field.is_in_init or _holds_any(field.hint):
+        has_unfit_default = field.default is None and not (
+            place.is_open or NoneType in place.classes
+        )
+        if has_unfit_default or not field.is_in_init:
             return True
     return False
-
-
-def _holds_any(hint: Hint) -> bool:
-    """Return True for a container without type arguments."""
-    return hint in (*ARRAYS, *MAPS)

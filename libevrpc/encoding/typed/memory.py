@@ -80,9 +80,10 @@ class MemoryLimit:
         except values.TooManyError:
             is_within = False
         if not is_within:
+            owner = "client" if self._is_result else "server"
             raise values.BoundError(
-                f"{values.too_many(values_max)}; objects, omitted fields and invalid values count"
-                f" by the memory that they take, and decoded_bytes_max is {self.bytes_max}"
+                f"its values may take more than {self.bytes_max} bytes of memory, including omitted"
+                f" fields and errors; send fewer, or raise the {owner}'s decoded_bytes_max"
             )
 
     def _must_fit(self, payload: bytes, is_json: bool, count: int) -> bool:

@@ -26,6 +26,7 @@ from types import NoneType
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
+import msgpack
 from msgspec.msgpack import Ext
 
 from libevrpc.encoding.buffers import may_share
@@ -51,6 +52,8 @@ ARRAY_DATA: Final = 1
 second copy for an array that can be written cost a third of a call with 8 MiB."""
 _offset_of = methodcaller("utcoffset")
 _MINUTE = timedelta(minutes=1)
+_EMPTY_BIN = b"\xc4\x00"
+"""How msgpack writes empty bytes."""
 _SECRETS = ("SecretStr", "SecretBytes", "Secret")
 
 
@@ -87,7 +90,11 @@ def is_field_info(value: object) -> bool:
 
 def is_secret(value: object) -> bool:
     """Return True for one of Pydantic's secrets, which it writes as asterisks."""
-    kind = type(value)
+    return is_secret_class(type(value))
+
+
+def is_secret_class(kind: Hint) -> bool:
+    """Return True for the class of a secret."""
     if not hasattr(kind, "get_secret_value"):
         return False
     return any(_is_subclass(kind, "pydantic.types", name) for name in _SECRETS)
@@ -217,3 +224,10 @@ def read_extension(code: int, data: memoryview) -> object:
     if is_own:
         return data
     return bytearray(data)
+
+
+def load_json_types(message: bytes, **options: Any) -> Plain:
+    """Read msgpack; raise ValueError if it may have a value or a key that JSON lacks."""
+    if _EMPTY_BIN in message:  # the limit below lets it pass
+        raise ValueError("it may have empty bytes")
+    return msgpack.unpackb(message, max_bin_len=0, max_ext_len=0, **options)

@@ -124,7 +124,8 @@ class Field:
     def is_default(self, value: Value) -> bool:
         """Return True if a receiver would give the field this value if it were not sent."""
         if self.starts_empty:
-            return type(value) is self.factory and not value
+            kind: object = type(value)
+            return kind is self.factory and not value
         if value is self.default:
             return True
         if type(value) is not type(self.default):  # 0 equals False, but is sent otherwise
@@ -297,7 +298,7 @@ class Record:
             default = NODEFAULT
             if not info.is_required() and info.default_factory is None:
                 default = info.default
-            serializers = [m for m in info.metadata if type(m).__name__.endswith("Serializer")]
+            serializers = list(filter(is_serializer, info.metadata))
             serializers += self._methods_for(name, "field_serializers")
             yield Field(
                 name,
@@ -463,6 +464,11 @@ def _read_paths(name: str, alias: Any, config: Config) -> tuple[KeyPath, ...]:
     if config.get("populate_by_name") or config.get("validate_by_name"):
         paths.append((name,))
     return tuple(paths)
+
+
+def is_serializer(mark: object) -> bool:
+    """Return True for a mark such as `PlainSerializer(str)`."""
+    return type(mark).__name__.endswith("Serializer")
 
 
 def literals_of(hint: Hint) -> tuple[Plain, ...]:

@@ -3,8 +3,9 @@
 Scaling weights to a sum of 1 leaves its own result as it is only in theory. With floats, a second
 run moves the last digits.
 
-The error of a sum depends on its largest term. So the numbers of a list, a dict or an array are
-compared at the scale of the largest one, and an item that should be zero may become 1e-17.
+The numbers of a list, a dict or an array get more room than a single one. Their errors add up, and
+an item that should be zero may become 1e-17. But they may also be unrelated, as a Unix time and a
+rate in one dict are, so a large number must not hide the change of a small one.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from __future__ import annotations
 import cmath
 import math
 import sys
-from array import array
 from collections.abc import Collection
 
 from libevrpc.encoding.typed.other_types import Value
@@ -20,14 +20,27 @@ from libevrpc.encoding.typed.other_types import Value
 _SINGLE_TOLERANCE = 1e-13
 """About 450 units in the last place. It still notices a Unix time that moves by a millisecond."""
 _EXACT_SHARE = 2 / 3
-"""The share of their digits in which vectors must agree, whose errors add up over many items. The
-tolerance is then 4e-11 for float64, 2e-5 for float32 and 0.01 for float16."""
-_FLOAT32_EPSILON = 2.0**-23
+"""The share of its digits that an item must keep. That leaves 4e-11, or 2e-5 for float32."""
+_NORMALISED_TOLERANCE = 1e-6
+"""For numbers up to 1. Programs scale them as float32, or by `x / (norm + 1e-8)`."""
 
 
 def are_numbers_close(one: complex, other: complex) -> bool:
     """Return True if two floats or complex numbers differ only by rounding."""
     return cmath.isclose(one, other, rel_tol=_SINGLE_TOLERANCE)
+
+
+def _tolerances(epsilon: float, largest: float) -> tuple[float, float]:
+    """Return the relative and the absolute tolerance for the items of a collection.
+
+    Args:
+        epsilon: the precision of their type.
+        largest: the magnitude of the largest finite item.
+    """
+    # Centring numbers near 100 leaves an error of their last digits in the small results.
+    of_normalised = max(_NORMALISED_TOLERANCE, math.sqrt(epsilon)) * min(largest, 1)
+    of_sums = 4 * epsilon * largest
+    return epsilon**_EXACT_SHARE, max(of_normalised, of_sums)
 
 
 def are_vectors_close(one: Collection[Value], other: Collection[Value]) -> bool:
@@ -36,14 +49,10 @@ def are_vectors_close(one: Collection[Value], other: Collection[Value]) -> bool:
     if not numbers or not all(isinstance(each, float) for each in numbers):
         return False
     largest = max(filter(math.isfinite, map(abs, numbers)), default=0.0)
-    epsilon = sys.float_info.epsilon
-    # An embedding is a list of floats, but is usually scaled to length 1 as an array of float32.
-    if largest <= 1 and array("f", numbers).tolist() == numbers:
-        epsilon = _FLOAT32_EPSILON
-    tolerance = largest * epsilon**_EXACT_SHARE
+    relative, absolute = _tolerances(sys.float_info.epsilon, largest)
     for sent, read in zip(one, other, strict=True):
         is_missing = math.isnan(sent) and math.isnan(read)
-        if not (is_missing or math.isclose(sent, read, rel_tol=0, abs_tol=tolerance)):
+        if not (is_missing or math.isclose(sent, read, rel_tol=relative, abs_tol=absolute)):
             return False
     return True
 
@@ -77,5 +86,5 @@ def are_arrays_equal(one: Value, other: Value, allows_rounding: bool) -> bool:
     epsilon = float(max(numpy.finfo(one.dtype).eps, numpy.finfo(other.dtype).eps))
     with numpy.errstate(all="ignore"):  # an overflow gives infinity, which is a difference
         largest = float(numpy.abs(one[numpy.isfinite(one)]).max(initial=0))
-        errors = numpy.abs(one[differs] - other[differs])
-    return bool((errors <= largest * epsilon**_EXACT_SHARE).all())
+        relative, absolute = _tolerances(epsilon, largest)
+        return bool(numpy.allclose(other[differs], one[differs], rtol=relative, atol=absolute))

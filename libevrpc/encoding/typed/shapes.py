@@ -24,7 +24,7 @@ class Shape:
         ):  # it may give a dataclass aliases that its record lacks
             self._takes_anything |= not all(each.is_pydantic for each in place.records.values())
         self._takes_scalars = not place.classes.isdisjoint(SCALARS - {NoneType})
-        self._required = [_required_keys(r) for r in place.records.values() if not r.is_array]
+        self._required = [required_keys(r) for r in place.records.values() if not r.is_array]
         # Pydantic also reads a NamedTuple from a map.
         has_array_class = any(each.is_array for each in place.records.values())
         self._takes_any_map = bool(place.keys.members) or has_array_class
@@ -64,7 +64,7 @@ def _may_take_anything(place: Place) -> bool:
     return False
 
 
-def _required_keys(record: Record) -> frozenset[object]:
+def required_keys(record: Record) -> frozenset[object]:
     """Return the keys without which a class refuses a map. A field with several keys has none."""
     keys = set()
     for field in record.fields.values():

@@ -33,6 +33,8 @@ UNIONS = [
     (list[Upload | Link | Card], [Link("a"), Upload(b""), Card(token="0" * 32)]),
     (Named | Scan, Scan("a", {1: [b"a"]})),
     (Part | bytes, b"abcd"),
+    (list[int] | list[bytes], [b"abcd"]),
+    (list[Named | Part | bytes], [b"abcd", Named("a")]),
     (bytes | str, b"abcd"),
     (str | bytes, "abcd"),
     (Part | dict[str, Any], {"a": [1.5, None]}),
@@ -81,7 +83,7 @@ def exchanged(packages, others):
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize(("release", "unions"), [("34c4a97c", 0), ("93a85fa3", 18)])
+@pytest.mark.parametrize(("release", "unions"), [("34c4a97c", 0), ("93a85fa3", 22)])
 def test_requests_and_results_in_both_directions(release, unions, tmp_path):
     released = exchanged(unpacked(release, tmp_path), exchanged(ROOT, {}))
     assert released.keys() <= exchanged(ROOT, released).keys()

@@ -26,14 +26,11 @@ from libevrpc.encoding.typed.models.schemas import (
     to_json,
 )
 from libevrpc.encoding.typed.models.unset import MARK, Marks
-from libevrpc.encoding.typed.other_types import Plain, Value, is_secret
+from libevrpc.encoding.typed.other_types import Plain, Value, is_secret, load_json_types
 from libevrpc.encoding.typed.places import ANYWHERE, Place, hints_in, place_of, places_in
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
 from libevrpc.encoding.typed.records import KEPT_MAX, Record
 from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, Written
-
-_EMPTY_BIN = b"\xc4\x00"
-"""How msgpack writes empty bytes."""
 
 
 class Adapter:
@@ -100,7 +97,7 @@ class Adapter:
         if how.is_result and not how.in_choice:  # a server has sent only JSON's types here
             return self.schema.read(quick_json(msgspec.msgpack.decode(message)))
         try:
-            text = quick_json(_load_json_types(message))
+            text = quick_json(load_json_types(message))
         except (TypeError, ValueError):
             text = _as_json(msgspec.msgpack.decode(message))
         return self.schema.read(text)
@@ -112,7 +109,7 @@ class Adapter:
             text: str | bytes = _as_json(data)
         else:
             try:
-                data = _load_json_types(message, object_pairs_hook=marks.map_of)
+                data = load_json_types(message, object_pairs_hook=marks.map_of)
                 text = quick_json(data)
             except (TypeError, ValueError):
                 marks = Marks()
@@ -179,13 +176,6 @@ def _move_fields(data: dict[Plain, Plain], record: Record) -> None:
     for field, place, part in taken:
         _move_keys(part, place)
         put(data, field.read_path, part)
-
-
-def _load_json_types(message: bytes, **options: Any) -> Plain:
-    """Read msgpack for `quick_json`; raise ValueError if it may have a type that JSON lacks."""
-    if _EMPTY_BIN in message:  # the limit below lets it pass
-        raise ValueError("it may have empty bytes")
-    return msgpack.unpackb(message, max_bin_len=0, max_ext_len=0, **options)
 
 
 def _as_json(data: Plain) -> str:

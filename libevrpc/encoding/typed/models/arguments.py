@@ -96,9 +96,9 @@ class _Search:
             read = self._schema.read_written(plain)
             if not self._needs_comparing:
                 return True
-            if self._writer.comparison(validated=True).difference(value, read, place) is None:
+            if self._writer.exact_comparison(self._schema).difference(value, read, place) is None:
                 return True
-            change = self._writer.comparison(validated=False).difference(value, read, place)
+            change = self._writer.lenient_comparison().difference(value, read, place)
         except Exception as exc:  # noqa: BLE001 - a validator may raise anything
             # A server would log these two as its own faults.
             if isinstance(exc, AttributeError | TypeError) and not _is_json(value):

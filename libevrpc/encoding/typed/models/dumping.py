@@ -10,18 +10,21 @@ factories such as `uuid4`, and the tags by which a union finds its member.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final
 
 from pydantic import BaseModel
 
-from libevrpc.encoding.typed.contents import COLLECTIONS
+from libevrpc.encoding.hints import marks_of
+from libevrpc.encoding.typed.comparison import Comparison
+from libevrpc.encoding.typed.contents import COLLECTIONS, holds
 from libevrpc.encoding.typed.models.instances import Faults, has_faults
 from libevrpc.encoding.typed.models.schemas import Schema, quick_json, schema_of
 from libevrpc.encoding.typed.models.unset import marked
 from libevrpc.encoding.typed.other_types import SCALARS, Plain, Value, is_model
-from libevrpc.encoding.typed.places import records_in
-from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
+from libevrpc.encoding.typed.places import hints_in, records_in
+from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, is_serializer, record_of
 
 NOT_DUMPED: Final = object()
 """In place of a dump that may not arrive as the value that it was made of."""
@@ -39,7 +42,8 @@ def dumped(value: Value, schema: Schema) -> Plain:
         plain = schema.dump_strictly(value, exclude_unset=True)
         marks: _Marks = []
         _add_unset(value, plain, marks)
-        if schema.read(quick_json(plain)) != value:
+        read = schema.read(quick_json(plain))
+        if read != value and not _differs_harmlessly(value, read, schema):
             return NOT_DUMPED
     except MemoryError:
         raise
@@ -50,6 +54,12 @@ def dumped(value: Value, schema: Schema) -> Plain:
         data.clear()
         data.update(with_mark)
     return plain
+
+
+def _differs_harmlessly(value: Value, read: Value, schema: Schema) -> bool:
+    """Return True if `==` has found only what no way of writing avoids, such as rounding."""
+    # A serializer may have rounded it, which writing the held value would avoid.
+    return not schema.has_serializers and not Comparison().difference(value, read, schema.place)
 
 
 @lru_cache(maxsize=KEPT_MAX)
@@ -63,7 +73,11 @@ def _can_compare(schema: Schema) -> bool:
             return False
         if record.has_model_serializer or record.is_root_model or not record.reads_its_keys:
             return False
-    return True
+        if any(each.serializers and records_in(each.hint) for each in record.fields.values()):
+            return False
+    # So may a serializer of a field or an annotation that holds models.
+    hints = hints_in(schema.hint)
+    return not any(any(map(is_serializer, marks_of(each))) and records_in(each) for each in hints)
 
 
 def _add_unset(value: Value, plain: Plain, marks: _Marks) -> None:
@@ -75,7 +89,7 @@ def _add_unset(value: Value, plain: Plain, marks: _Marks) -> None:
     if isinstance(value, COLLECTIONS) and type(plain) is list:
         for item, written in zip(value, plain, strict=True):
             _add_unset(item, written, marks)
-    elif type(value) is dict and type(plain) is dict:
+    elif isinstance(value, Mapping) and type(plain) is dict:
         for entry, written in zip(value.values(), plain.values(), strict=True):
             _add_unset(entry, written, marks)
     elif type(plain) is dict and (record := record_of(type(value))):
@@ -86,6 +100,8 @@ def _add_unset(value: Value, plain: Plain, marks: _Marks) -> None:
         if unset:
             plain |= _dump_of_unset(value, record, unset)
             marks.append((plain, unset))
+    elif type(value) not in SCALARS and holds(value, lambda each: is_model(type(each))):
+        raise ValueError("the models are written as text, as in a `Json` field")
 
 
 def _dump_of_unset(model: Value, record: Record, names: list[str]) -> dict[str, Plain]:
@@ -93,7 +109,11 @@ def _dump_of_unset(model: Value, record: Record, names: list[str]) -> dict[str, 
         is_scalar = type(vars(model)[name]) in SCALARS
         if not is_scalar and records_in(record.fields[name].hint):
             raise ValueError("all fields of the models within it would count as set")
-    return schema_of(record.kind).dump_strictly(model, include=set(names))  # type: ignore[no-any-return]
+    written: dict[str, Plain] = schema_of(record.kind).dump_strictly(model, include=set(names))
+    # The check would miss that, since a factory may give the same value again in this process.
+    if not all(record.fields[name].key in written for name in names):
+        raise ValueError("the model excludes one of them")
+    return written
 
 
 @lru_cache(maxsize=KEPT_MAX)

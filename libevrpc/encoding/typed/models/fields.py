@@ -62,6 +62,8 @@ from libevrpc.errors import with_article
 
 _ABSENT = object()
 _NO_CONFIG: Config = {}
+_NO_JSON_FORM = frozenset({"needs_python_object", "is_instance_of"})
+"""The types of Pydantic's errors for a class that it cannot make of JSON."""
 
 
 class _Way(enum.Enum):
@@ -99,6 +101,7 @@ class FieldWriter:
         iterated: each iterator that it has read, with its items, by its id.
         left_out, dumped: of the last attempt; see `Comparison`.
         is_in_excluded: it is writing the value of an excluded field that has a default.
+        circles: the ids of the values of such fields that have led into a circle.
     """
 
     def __init__(self, *, by_name: bool = False, keeps_masks: bool = False) -> None:
@@ -109,6 +112,7 @@ class FieldWriter:
         self.left_out: set[tuple[int, str]] = set()
         self.dumped: set[int] = set()
         self.is_in_excluded = False
+        self.circles: set[int] = set()
         self._open_models: set[int] = set()
 
     def attempt(self, value: Value, place: Place, attempt: Attempt) -> Plain:
@@ -118,9 +122,18 @@ class FieldWriter:
         self.dumped.clear()
         return self.write(value, place)
 
-    def comparison(self, *, validated: bool) -> Comparison:
-        """Return the comparison for what the last attempt has written."""
-        return Comparison(validated=validated, left_out=self.left_out, dumped=self.dumped)
+    def exact_comparison(self, schema: Schema) -> Comparison:
+        """Return the comparison that finds what another way of writing might avoid."""
+        may_round = not schema.has_serializers  # else a serializer may be what has rounded it
+        return Comparison(allows_rounding=may_round, left_out=self.left_out, dumped=self.dumped)
+
+    def lenient_comparison(self) -> Comparison:
+        """Return the comparison that finds the changes for which a call fails."""
+        return Comparison(validated=False, left_out=self.left_out, dumped=self.dumped)
+
+    def is_in_circle(self, part: Value) -> bool:
+        """Return True if an object is known to contain itself, without walking through it again."""
+        return id(part) in self._open_models or id(part) in self.circles
 
     def write(self, value: Value, place: Place, config: Config = _NO_CONFIG) -> Plain:
         """Return a part of the value in JSON's types; `config` is that of the model around it."""
@@ -250,18 +263,16 @@ class _Model:
         """Return the model in JSON's types."""
         written = self._joined(self._written_fields())
         while self._writer.current.searches:
-            wrong, refused = self._wrong_fields(written)
+            wrong, unreadable = self._wrong_fields(written)
             if not wrong:
                 break
             changeable = [name for name in wrong if len(self._ways.get(name, ())) > 1]
-            for name in changeable:
-                del self._ways[name][0]
-            # Here, the receiver has refused an excluded field in every way that it can be written.
-            unreadable = [name for name in refused if self._is_exhausted(name, changeable)]
-            for name in unreadable:
-                self._leave_out(name)
             if not changeable and not unreadable:
                 return self._as_a_whole(written)
+            for name in changeable:
+                del self._ways[name][0]
+            for name in unreadable:
+                self._leave_out(name)
             written = self._joined(self._written_fields())
         return written
 
@@ -269,6 +280,10 @@ class _Model:
         """Return the ways to write a field, in the order in which they are tried."""
         part = self._parts[field.name]
         if part is _ABSENT:
+            return [_Way.OMITTED]
+        writer = self._writer
+        if field.may_stay_local and not writer.is_in_excluded and writer.is_in_circle(part):
+            writer.left_out.add((id(self._value), field.name))
             return [_Way.OMITTED]
         ways = [_Way.SERIALIZED, _Way.HELD]
         if _is_better_held(field, part):
@@ -309,6 +324,7 @@ class _Model:
         except RecursionError:
             if not ends_circles:
                 raise
+            writer.circles.add(id(self._parts[name]))
         except UnfitError as error:
             has_serializers = not self._schema.is_reversible
             if _Way.SERIALIZED in self._ways[name] and has_serializers:  # noqa: SIM102
@@ -323,14 +339,6 @@ class _Model:
                 writer.is_in_excluded = False
         self._leave_out(name)
         return {}
-
-    def _is_exhausted(self, name: str, changed: list[str]) -> bool:
-        """Return True if a field may stay local, and no other way to write it is left."""
-        if not self._record.fields[name].may_stay_local:
-            return False
-        if name in changed:
-            return self._ways[name] == [_Way.OMITTED]
-        return self._ways[name] != [_Way.OMITTED]
 
     def _leave_out(self, name: str) -> None:
         self._ways[name] = [_Way.OMITTED]
@@ -404,21 +412,31 @@ class _Model:
         return marked(written, [name for name in fields if name not in self._fields_set])
 
     def _wrong_fields(self, written: Plain) -> tuple[list[str], list[str]]:
-        """Return the fields that the model would refuse or change, and those that it would refuse.
+        """Return the fields that the model would refuse or change, and those of them to leave out.
 
         All fields count as wrong if an error names none. An empty name stands for the whole model.
         """
         fields = self._record.fields
         try:
             read = self._schema.read_written(written)
-            comparison = self._writer.comparison(validated=True)
+            comparison = self._writer.exact_comparison(self._schema)
             return list(comparison.fields(self._value, read, self._record)), []
         except InvalidError as error:
-            keys = {each["loc"][0] for each in error.errors if each["loc"]}
+            errors = error.errors
         except Exception:  # noqa: BLE001 - a validator may raise anything
-            keys = set()
-        refused = [name for name, each in fields.items() if keys & {name, each.read_path[0]}]
-        return refused or ["", *fields], refused
+            errors = []
+        refused = []
+        unreadable = []
+        for name, field in fields.items():
+            keys = ((name,), field.read_path[:1])
+            kinds = {each["type"] for each in errors if each["loc"][:1] in keys}
+            if kinds:
+                refused.append(name)
+            # A value that is only invalid must fail the call, and not become the default.
+            is_object = kinds & _NO_JSON_FORM and type(self._parts[name]) not in SCALARS
+            if is_object and field.may_stay_local and self._ways[name] != [_Way.OMITTED]:
+                unreadable.append(name)
+        return refused or ["", *fields], unreadable
 
     def _as_a_whole(self, otherwise: Plain) -> Plain:
         """Return the model's own JSON if it reads that back, as with a `model_serializer`."""

@@ -20,6 +20,7 @@ from libevrpc.encoding.typed.other_types import (
     Value,
     have_whole_minutes,
     is_model,
+    is_secret_class,
     pydantic_fields,
 )
 from libevrpc.encoding.typed.places import Place, hints_in, places_in
@@ -43,7 +44,7 @@ class Faults(enum.IntEnum):
         OF_ANY_DUMP: a missing field, None in place of a value, a UTC offset with seconds, and two
             keys that are written alike.
         OF_COMPARED_DUMP: for an argument that is then read back. An object that is not exactly of
-            its annotated class, an iterator, and an excluded field that is set.
+            its annotated class, a secret, an iterator, and an excluded field that is set.
         OF_UNREAD_DUMP: for an argument that is sent at once. A field that was not set, but that the
             receiver would fill otherwise.
     """
@@ -88,7 +89,7 @@ def has_faults(
                 if not have_whole_minutes(alike):
                     return True
                 continue
-            if is_argument and kind not in place.classes and not _is_untyped_json(kind, place):
+            if is_argument and not _can_dump(kind, place):
                 return True
             if len(left) > _PLACES_UNGUARDED_MAX:
                 alike = _unseen(alike, seen)
@@ -116,7 +117,10 @@ def has_faults(
     return False
 
 
-def _is_untyped_json(kind: type, place: Place) -> bool:
+def _can_dump(kind: type, place: Place) -> bool:
+    """Return False for a class whose objects would not arrive as arguments by their dump."""
+    if kind in place.classes:
+        return not is_secret_class(kind)
     return place.is_open and kind in (dict, list)
 
 
@@ -195,12 +199,13 @@ class _Checks:
 
 
 def _may_hold_faults(field: Field, place: Place) -> bool:
-    """Return True if a field may hold models, times or dicts."""
+    """Return True if a field may hold models, secrets, times or dicts."""
     if place.items.is_open and place.items.members:  # a list without a type argument
         return True
-    return any(
-        is_model(each) or each in (datetime, Any, object, dict) for each in hints_in(field.hint)
-    )
+    for hint in hints_in(field.hint):
+        if is_model(hint) or is_secret_class(hint) or hint in (datetime, Any, object, dict):
+            return True
+    return False
 
 
 @lru_cache(maxsize=KEPT_MAX)

@@ -30,7 +30,6 @@ class ResultWriter:
         self.validated = validator_of(schema.hint)
         records = records_in(schema.hint)
         self._computed = _ComputedFields(records)
-        self._has_serializers = any("serialization" in each for each in schema.nodes)
         # Validators such as that of `Base64Bytes` expect input, not what a dataclass holds.
         has_validators = any(each.startswith("function-") for each in schema.node_types)
         self._has_only_validators = has_validators and not records
@@ -58,7 +57,7 @@ class ResultWriter:
         return plain
 
     def _may_be_too_wide(self, subclass: type, declared: Record) -> bool:
-        return self._has_serializers or needs_narrowing(subclass, declared)
+        return self._schema.has_serializers or needs_narrowing(subclass, declared)
 
     def write_unchecked(self, value: Value, how: Writing) -> Plain:
         """Return an instance in JSON's types, for a caller that reads it as a dict."""

@@ -160,6 +160,11 @@ class Schema:
         """The kinds of its nodes, such as "any" or "function-after"."""
         return frozenset(each["type"] for each in self.nodes)
 
+    @cached_property
+    def has_serializers(self) -> bool:
+        """Whether a function of the program or of a type writes a part of the value."""
+        return any("serialization" in each for each in self.nodes)
+
     @property
     def is_read_once(self) -> bool:
         """Whether a value may hold an iterator, which a dump uses up."""

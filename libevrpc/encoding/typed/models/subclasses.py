@@ -15,7 +15,14 @@ from libevrpc.encoding.typed.models.schemas import dump_scalar, schema_of
 from libevrpc.encoding.typed.other_types import Plain, Value, is_model
 from libevrpc.encoding.typed.places import Place, hints_in, place_of, places_in
 from libevrpc.encoding.typed.problems import UnfitError, at
-from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of, records_among
+from libevrpc.encoding.typed.records import (
+    KEPT_MAX,
+    Field,
+    Record,
+    is_serializer,
+    record_of,
+    records_among,
+)
 
 
 def sends_subclasses(declared: Record) -> bool:
@@ -75,7 +82,7 @@ def narrow(value: Value, data: Plain, place: Place, outermost: set[int]) -> None
     if not isinstance(data, dict | list) or place.has_mark("SerializeAsAny"):
         return
     record = place.record_for(type(value))
-    if any(type(each).__name__.endswith("Serializer") for each in place.marks):
+    if any(map(is_serializer, place.marks)):
         _remove_own_fields(value, data, place)
     elif record and record.is_root_model:
         [(_, root)] = places_in(record)
