@@ -34,8 +34,20 @@ class Batching:
     handler: Callable[..., Any]
     method: Callable[..., Any]
 
+    def call(self, owner: Sequence[object], item: Any) -> Any:
+        """Return a plain handler's result; `owner` has its `self` or `cls`, if it takes one."""
+        if (joiner := OWN_CALLS.get()) is None:
+            return self.run_alone(owner, item)
+        return joiner.result_of(self, owner, item)
+
+    async def call_async(self, owner: Sequence[object], item: Any) -> Any:
+        """Do `call` for an async handler."""
+        if (joiner := OWN_CALLS.get()) is None:
+            return await self.run_alone_async(owner, item)
+        return await joiner.result_of_async(self, owner, item)
+
     def run_alone(self, owner: Sequence[object], item: Any) -> Any:
-        """Run a plain handler for one item; `owner` has its `self` or `cls`, if it takes one."""
+        """Run a plain handler at once, for one item."""
         return _raised(results_of(self.handler(*owner, [item]), 1)[0])
 
     async def run_alone_async(self, owner: Sequence[object], item: Any) -> Any:
@@ -120,17 +132,14 @@ def batched(
     def decorate(handler: Callable[..., Any]) -> Any:
         signature = _checked_signature(handler)
 
+        # cloudpickle copies the globals that these functions name, and cannot copy `OWN_CALLS`.
         def plain(*arguments: Any, **keywords: Any) -> Any:
             *owner, item = signature.bind(*arguments, **keywords).args
-            if (joiner := OWN_CALLS.get()) is None:
-                return batching.run_alone(owner, item)
-            return joiner.result_of(batching, owner, item)
+            return batching.call(owner, item)
 
         async def awaited(*arguments: Any, **keywords: Any) -> Any:
             *owner, item = signature.bind(*arguments, **keywords).args
-            if (joiner := OWN_CALLS.get()) is None:
-                return await batching.run_alone_async(owner, item)
-            return await joiner.result_of_async(batching, owner, item)
+            return await batching.call_async(owner, item)
 
         method = functools.wraps(handler)(awaited if is_async(handler) else plain)
         batching = Batching(size_max, wait_s, key, idempotent, handler, method)

@@ -2,8 +2,10 @@
 
 import asyncio
 import contextvars
+import copy
 import functools
 import gc
+import inspect
 import threading
 import weakref
 
@@ -347,6 +349,12 @@ def test_outside_of_a_served_call_the_method_runs_at_once(world, kind):
     service = model(kind, wait_s=50)
     with testing.serve(service), world.takes(RUN_S):
         assert service.own(1) == 2
+
+
+def test_the_method_uses_no_global_that_cannot_be_pickled(kind):
+    # For joblib, Dask and Ray, cloudpickle sends the classes of a script with these globals.
+    used = inspect.getclosurevars(type(model(kind)).run).globals
+    copy.deepcopy(used)  # It raises for the same objects.
 
 
 def test_an_async_method_runs_at_once_without_asyncio():
