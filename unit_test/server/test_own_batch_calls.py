@@ -1,6 +1,7 @@
 """A handler's own calls of a batched method join its batches."""
 
 import asyncio
+import contextlib
 import contextvars
 import copy
 import functools
@@ -203,6 +204,28 @@ def test_the_item_of_a_cancelled_task_is_left_out(world):
         futures.pop(1).cancel()
         assert results(futures) == [2, 6]
     assert service.batches == [[1], [3]]
+
+
+def test_a_loop_that_is_closed_after_a_timeout_leaves_no_batch_behind():
+    cleaned = []
+
+    class Model:
+        @batched()
+        async def _sleep(self, seconds):
+            try:
+                return [await asyncio.sleep(each, each) for each in seconds]
+            finally:
+                await asyncio.sleep(RUN_S)
+                cleaned.extend(seconds)
+
+        def own(self, seconds):
+            with contextlib.closing(asyncio.new_event_loop()) as loop:
+                return loop.run_until_complete(asyncio.wait_for(self._sleep(seconds), 5))
+
+    with testing.serve(Model()) as served:
+        assert "TimeoutError" in served.client.future("Model.own", 9, timeout_s=60).exception().text
+        assert served.client.call("Model.own", 1, timeout_s=60) == 1
+    assert cleaned == [9, 1]
 
 
 def test_a_thread_that_outlives_its_cancelled_handler_disturbs_no_batch(world):

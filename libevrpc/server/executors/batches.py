@@ -398,12 +398,24 @@ class TaskBatcher(Batcher):
             self._plan(0.0)
         try:
             return await result
+        except asyncio.CancelledError:
+            # The loop of an own call may end with that call. A batch that was still cleaning up
+            # would then keep its turn for ever.
+            if (cancelled := self._withdraw(item)) is not None and item.call is None:
+                await asyncio.wait([cancelled])
+            raise
         finally:
-            self._remove(item)
-            if item in self._awaited:
-                self._awaited.remove(item)
-                if self._running is not None and not self._awaited:
-                    self._running.cancel()
+            self._withdraw(item)
+
+    def _withdraw(self, item: Item) -> asyncio.Task[list[Any]] | None:
+        """Forget an item. If no other call waits for its running batch, cancel and return that."""
+        self._remove(item)
+        if item in self._awaited:
+            self._awaited.remove(item)
+            if self._running is not None and not self._awaited:
+                self._running.cancel()
+                return self._running
+        return None
 
     def _plan(self, delay_s: float) -> None:
         """Start a batch after the calls that are ready have added their items."""
