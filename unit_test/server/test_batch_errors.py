@@ -208,6 +208,20 @@ def test_a_traceback_shows_nothing_of_the_handler_whose_thread_runs_the_batch(wo
     assert ("ValueError" in error.text, SECRET in error.text) == (True, False)
 
 
+def test_the_rpc_errors_and_declared_exceptions_of_a_group_stay_whole(kind):
+    members = [RpcError(StatusCode.ABORTED, "for all"), DeclaredError("why"), ValueError(SECRET)]
+    service = model(kind, raising(ExceptionGroup("as from a task group", members)))
+
+    class Splitting(Front):
+        def call(self, text):
+            error, declared, other = caught(self.passes_on, text).exceptions
+            return [error.code.name, declared.reason, SECRET in str(other)]
+
+    with testing.serve(service, Splitting(service)) as served:
+        futures = [served.client.future("Splitting.call", each) for each in "ab"]
+        assert [each.result() for each in futures] == [["ABORTED", "why", False]] * 2
+
+
 def test_a_handler_gets_what_the_service_of_the_batched_method_declares(kind):
     service = model(kind, raising(DeclaredError("for all")))
     with testing.serve(service, Front(service)) as served:

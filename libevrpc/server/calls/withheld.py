@@ -15,11 +15,17 @@ _TEXT = "a batch of several calls has failed; the server's log has the reason"
 _MARK = "__evrpc_withheld__"
 
 
-def withheld(exception: BaseException) -> BaseException:
-    """Return an exception of the same class, without the text, attributes, cause and traceback."""
+def withheld(exception: BaseException, whole: tuple[type[BaseException], ...]) -> BaseException:
+    """Return an exception of the same class, without the text, attributes, cause and traceback.
+
+    The members of a group stay as they are if they belong to one of the classes in `whole`.
+    """
     made: BaseException
     if isinstance(exception, BaseExceptionGroup):
-        members = [withheld(each) for each in exception.exceptions]
+        members = [
+            each if isinstance(each, whole) else withheld(each, whole)
+            for each in exception.exceptions
+        ]
         made = BaseExceptionGroup.__new__(type(exception), _TEXT, members)
     else:
         made = _empty(type(exception))

@@ -103,10 +103,11 @@ class Item:
         """Return the result, or raise it without the frames of other calls that share it."""
         if not isinstance(result, BaseException):
             return result
-        if self.shares_error and not isinstance(result, (RpcError, *self.declared)):
+        whole = (RpcError, *self.declared)
+        if self.shares_error and not isinstance(result, whole):
             log_failure(log, "handler failed method=%s", self.label, error=result)
             # This may be the thread of another caller, whose handler is in an `except` block.
-            raise withheld(result) from None
+            raise withheld(result, whole) from None
         raise result.with_traceback(self.traceback)
 
 
