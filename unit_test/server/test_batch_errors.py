@@ -3,6 +3,7 @@
 import asyncio
 import json
 import subprocess
+import threading
 import traceback
 
 import pydantic
@@ -185,14 +186,17 @@ def test_a_handler_cannot_pass_on_the_text_of_another_caller(kind, caplog, metho
     assert SECRET in caplog.text
 
 
-def test_a_traceback_shows_nothing_of_the_handler_whose_thread_runs_the_batch(world):
-    service = model("plain", as_numbers)
+@pytest.mark.parametrize("key", [None, len])  # With a key, each item has a batch of its own.
+def test_a_traceback_shows_nothing_of_the_handler_whose_thread_runs_the_batch(world, key):
+    service = model("plain", as_numbers, key=key)
+    pause = threading.Event()  # The other call arrives meanwhile.
 
     class Fallback:
         def call(self, text):
             try:
                 return float(text)
             except ValueError:
+                pause.wait(0.5)
                 return service.run("default")
 
     def convert(call):
@@ -204,7 +208,7 @@ def test_a_traceback_shows_nothing_of_the_handler_whose_thread_runs_the_batch(wo
     with testing.serve(service, Fallback(), interceptors=[convert], workers=1) as served:
         served.client.future("Fallback.call", SECRET)
         world.settle()
-        [error] = errors_of(served, texts=["1.5"])
+        [error] = errors_of(served, texts=["text"])
     assert ("ValueError" in error.text, SECRET in error.text) == (True, False)
 
 

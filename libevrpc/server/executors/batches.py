@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Hashable, Sequence
@@ -106,7 +107,6 @@ class Item:
         whole = (RpcError, *self.declared)
         if self.shares_error and not isinstance(result, whole):
             log_failure(log, "handler failed method=%s", self.label, error=result)
-            # This may be the thread of another caller, whose handler is in an `except` block.
             raise withheld(result, whole) from None
         raise result.with_traceback(self.traceback)
 
@@ -276,7 +276,7 @@ class WorkerBatcher(Batcher):
                 self._own.append(item)
                 self._arrived.notify()
             while not outcome:
-                self._drive(unless=outcome)
+                self._drive_apart(unless=outcome)
                 with self._lock:
                     if not outcome and self._is_idle():  # A failure has lost the item.
                         return RpcError.from_errno(Errno.INTERNAL, _FAILED)
@@ -287,6 +287,20 @@ class WorkerBatcher(Batcher):
     def _is_idle(self) -> bool:
         """Return True if no item waits or runs. Under the lock."""
         return not (self._has_driver or self._calls or self._own or self._groups)
+
+    def _drive_apart(self, unless: Sequence[object]) -> None:
+        """Do `_drive` on the thread of a handler, which may be in an `except` block.
+
+        Its exception may quote its caller, and would become the context of other callers' errors.
+        """
+        if sys.exception() is None:
+            self._drive(unless)
+            return
+        try:
+            raise RuntimeError("the handler whose thread runs this batch is in an `except` block")
+        except RuntimeError as cover:
+            cover.__context__ = None
+            self._drive(unless)
 
     def _drive(self, unless: Sequence[object]) -> None:
         """Wait until there is no driver, and run the next batch, unless a result has come."""
