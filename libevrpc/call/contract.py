@@ -162,7 +162,10 @@ class MethodContract:
             hint = substituted(hint_of(self.function, name, UNSET, self._types), self._types)
             self.written[name] = hint
             if hint is UNSET:
-                raise UsageError("it has no annotation; write Any to take what is sent")
+                text = "it has no annotation; write Any to take what is sent"
+                raise UsageError(
+                    f"{text}, or begin the method's name with _ so that it is not served"
+                )
             variables = (
                 (hint,) if isinstance(hint, TypeVar) else getattr(hint, "__parameters__", ())
             )
