@@ -22,6 +22,7 @@ PROMISES = {
     "6495a93": "promised.json",
     "e0184ad": "promised_e0184ad.json",
     "34c4a97c": "promised_34c4a97c.json",
+    "93a85fa3": "promised_93a85fa3.json",
 }
 SETS = ("is", "keys", "headers", "variables")
 """Of these something may be added, and nothing taken away."""

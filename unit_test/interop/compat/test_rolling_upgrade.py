@@ -95,7 +95,8 @@ def test_no_call_fails(tmp_path, capsys, leader_first):
         assert callees_of(old_client)
 
 
-def test_an_upgrade_and_a_rollback_fail_no_call(tmp_path):
+@pytest.mark.parametrize("commit", ["34c4a97c", "93a85fa3"])
+def test_an_upgrade_and_a_rollback_fail_no_call(tmp_path, commit):
     def replace_a_server():
         servers.append(cluster.serve(old=len(cluster.servers) % 2))
         cluster.await_servers(*(each.said for each in servers))
@@ -111,7 +112,7 @@ def test_an_upgrade_and_a_rollback_fail_no_call(tmp_path):
         mixes.add((cluster.leader() in cluster.old, len(cluster.old)))
 
     mixes = set()
-    with MixedCluster(tmp_path, "34c4a97c") as cluster:
+    with MixedCluster(tmp_path, commit) as cluster:
         servers = [cluster.serve(True), cluster.serve(False)]
         cluster.await_servers(*(each.said for each in servers))
         cluster_id = cluster.map(1).cluster_id

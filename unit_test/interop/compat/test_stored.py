@@ -20,11 +20,13 @@ from libevrpc.cli.main import main
 from libevrpc.gen import internal_pb2
 from unit_test.interop.compat.write_stored import (
     CENTERS,
+    CENTERS_TARGET,
     REGISTRY,
     REGISTRY_TARGET,
     SERVER,
     Foo,
     call_through_lars,
+    other_cluster,
     steered_server,
 )
 from unit_test.registry.fake_center import FakeCenter
@@ -33,10 +35,11 @@ from unit_test.support.rpc import WAIT_S, wait_until
 pytestmark = pytest.mark.live
 
 HERE = Path(__file__).resolve().parent
-CENTERS_TARGET = f"center://{CENTERS[0]}"
+FOLDERS = ["stored", "stored_e0184ad", "stored_34c4a97c", "stored_93a85fa3"]
+"""The oldest first. Each later release stores more kinds of files."""
 
 
-@pytest.fixture(params=["stored", "stored_e0184ad", "stored_34c4a97c"])
+@pytest.fixture(params=FOLDERS)
 def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
     """Give a copy of what is stored, while its addresses belong to this test alone."""
     shutil.copytree(HERE / request.param, tmp_path, dirs_exist_ok=True)
@@ -89,8 +92,7 @@ def test_centers_go_on_with_the_map_that_they_recorded(stored: Path, server: Rpc
 
 
 def test_a_record_with_patches_opens(tmp_path: Path) -> None:
-    """The sample is the file of an open `Store` that wrote `fuzz.records.sample_records()`."""
-    shutil.copy(HERE / "stored_format_3" / "record", tmp_path)
+    shutil.copy(HERE / "stored_93a85fa3" / "patched" / "record", tmp_path)
     with Store(tmp_path, 1) as store:
         record = store.load().record
     assert (record.accepted_epoch, record.stamp, record.committed) == (2, (1, 4), True)
@@ -107,6 +109,20 @@ def test_a_client_calls_servers_that_it_remembers(
     with RpcClient(target, state_dir=str(stored / "state"), timeout_s=WAIT_S) as client:
         assert client.call("Foo.add", 1, 2) == 3
         assert_found(client)
+
+
+@pytest.mark.parametrize("stored", FOLDERS[3:], indirect=True)
+def test_a_client_continues_the_count_of_rounds(stored: Path, server: RpcServer) -> None:
+    """Two rounds are stored, so the client's only round makes it take the other cluster's map."""
+    state = str(stored / "state")
+    with (
+        other_cluster(stored),
+        RpcServer("127.0.0.1:0", registry=CENTERS_TARGET, state_dir=str(stored / "new")) as new,
+    ):
+        new.add_object(Foo())
+        with RpcClient(CENTERS_TARGET, state_dir=state, pull_min_s=600, pull_max_s=600) as client:
+            assert client.call("Foo.add", 1, 2, timeout_s=WAIT_S) == 3
+            wait_until(lambda: [each.address for each in client.endpoints("Foo")] == [new.address])
 
 
 def test_a_server_reports_to_a_center_that_it_remembers(stored: Path) -> None:
@@ -133,7 +149,7 @@ def test_an_http_registry_lists_the_servers_that_it_kept(stored: Path, server: R
         assert_found(client)
 
 
-@pytest.mark.parametrize("stored", ["stored_34c4a97c"], indirect=True)
+@pytest.mark.parametrize("stored", FOLDERS[2:], indirect=True)
 def test_a_server_keeps_its_steering(stored: Path) -> None:
     token = str(stored / "ops.token")
     assert main(["keygen", "token", token, "--name", "ops"]) == 0
@@ -148,7 +164,7 @@ def test_a_server_keeps_its_steering(stored: Path) -> None:
     assert (state.drained, state.weight, state.share_percent) == (True, 3.0, 25.0)
 
 
-@pytest.mark.parametrize("folder", ["stored_e0184ad", "stored_34c4a97c"])
+@pytest.mark.parametrize("folder", FOLDERS[1:])
 def test_lars_goes_on_with_its_database(
     folder: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -1,10 +1,12 @@
 """Write what our processes store: one sample of each format, by running them.
 
-python unit_test/interop/compat/write_stored.py FOLDER
+PYTHONPATH=tools python unit_test/interop/compat/write_stored.py FOLDER
 
 `stored/` was written so by the packages of commit 6495a93, which had no Lars, and each
-`stored_COMMIT/` by those of its commit (`PYTHONPATH` at its checkout); e0184ad had no steering. The
-addresses are part of what is stored; they are loopback addresses that no other test uses.
+`stored_COMMIT/` by those of its commit (its checkout in `PYTHONPATH`); e0184ad had no steering, and
+34c4a97c no rounds and no patches. From 93a85fa3 on, a record that is copied while its center runs
+has format 3, and that of the stopped center in `other/` has format 2. The addresses are part of
+what is stored; they are loopback addresses that no other test uses.
 """
 
 from __future__ import annotations
@@ -15,15 +17,22 @@ import shutil
 import sys
 import tempfile
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
+
+from fuzz.records import sample_records
+from launch.process import wait_until
 
 from center.embed import CenterNode
+from center.store import Store
 from libevrpc import HttpRegistry, RpcClient, RpcServer, lars
 from libevrpc.cli.main import main
 
 HOSTS = ("127.64.95.93", "127.64.95.94")
 CENTERS = [f"{host}:8899" for host in HOSTS]
+CENTERS_TARGET = f"center://{CENTERS[0]}"
 SERVER = f"{HOSTS[0]}:9998"
 REGISTRY = f"{HOSTS[0]}:9999"
 REGISTRY_TARGET = f"http://{REGISTRY}/_tinyrpc_/registry"
@@ -36,6 +45,8 @@ FILES = {
     "state/places-*": CENTERS[1],
 }
 """What is there in the end, and an address that each has then."""
+ROUNDS_AT_S = (1_700_000_000, 1_700_003_600)
+"""The wall clock during two rounds. A client ignores a count from the future of its own clock."""
 
 
 class Foo:
@@ -61,7 +72,7 @@ def write(folder: Path) -> dict[str, object]:
             stack.enter_context(HttpRegistry(pages, state_file=folder / "registry.state"))
             server = RpcServer(
                 SERVER,
-                registry=[f"center://{CENTERS[0]}", REGISTRY_TARGET],
+                registry=[CENTERS_TARGET, REGISTRY_TARGET],
                 state_dir=str(folder / "state"),
                 weight=2.0,
                 tags=("blue", "eu"),
@@ -69,7 +80,7 @@ def write(folder: Path) -> dict[str, object]:
             )
             server.add_object(Foo())
             stack.enter_context(server)
-            for target in (f"center://{CENTERS[0]}", REGISTRY_TARGET):
+            for target in (CENTERS_TARGET, REGISTRY_TARGET):
                 with RpcClient(target, state_dir=str(folder / "state"), timeout_s=30.0) as client:
                     assert client.call("Foo.add", 1, 2) == 3
             wait_for_files(folder)
@@ -78,6 +89,42 @@ def write(folder: Path) -> dict[str, object]:
             shutil.copytree(folder, kept, dirs_exist_ok=True)  # before the servers withdraw
     shutil.copytree(kept, folder, dirs_exist_ok=True)
     return {"cluster_id": status.cluster_id, "epoch": status.epoch, "version": status.version}
+
+
+@contextlib.contextmanager
+def other_cluster(folder: Path) -> Iterator[CenterNode]:
+    """Give another cluster at the first center's address, as after the loss of all disks."""
+    (listed := folder / "other_list").write_text(f"1 {HOSTS[0]} 8898 8899\n")
+    with CenterNode(1, listed, data_dir=str(folder / "other"), in_process=True) as node:
+        wait_until(lambda: node.status().version)
+        yield node
+
+
+def write_rounds(folder: Path) -> None:
+    """Let two clients in a row find another cluster, while the server of their map still runs."""
+
+    def stored() -> list[bytes]:
+        return [path.read_bytes() for path in folder.glob("state/rounds-*[0-9a-f]")]
+
+    with other_cluster(folder), RpcServer(SERVER) as server:
+        server.add_object(Foo())
+        for now_s in ROUNDS_AT_S:
+            with (
+                mock.patch("time.time_ns", return_value=now_s * 10**9),
+                RpcClient(CENTERS_TARGET, state_dir=str(folder / "state")) as client,
+            ):
+                before = stored()
+                assert client.call("Foo.add", 1, 2, timeout_s=30.0) == 3
+                wait_until(lambda before=before: stored() != before)
+
+
+def write_patches(folder: Path) -> None:
+    """Leave the record of an open store, with every kind of patch."""
+    with tempfile.TemporaryDirectory() as data_dir, Store(Path(data_dir), 1) as store:
+        store.load()
+        for record in sample_records():
+            store.write(record)
+        shutil.copytree(data_dir, folder / "patched")
 
 
 def steered_server(folder: Path, **settings: Any) -> RpcServer:
@@ -127,6 +174,8 @@ if __name__ == "__main__":
     made = Path(sys.argv[1])
     made.mkdir()
     facts = write(made)
+    write_rounds(made)
+    write_patches(made)
     write_steering(made)
     names = ["--mod-name", "Foo", "--cmd-name", "add", "--author", "ann"]
     assert main(["routes", "add", "1.2", SERVER, *names, "--database", str(made / "lars.db")]) == 0
