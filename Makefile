@@ -51,7 +51,8 @@ help:
 	@echo 'make test-dist    install the wheel, the sdist and the last commit, and run the tutorial with each'
 	@echo 'make test-all     run the tests without sockets on each other supported Python (or PYTHONS=...)'
 	@echo 'make test-old     run quick tests with the oldest allowed releases of the dependencies'
-	@echo 'make test-released  run the contract suite and the samples of the last release on this source'
+	@echo 'make test-released  run the contract suite and the samples of the last release (or RELEASE=commit) on this source;'
+	@echo '                    ALL=1 adds the examples of its manual, and its tests that use only public names'
 	@echo 'make test-windows   run the contract suite, the tutorial and the demo under Wine'
 	@echo 'make check        check format, lint, types, imports, generated files and the names in the manual'
 	@echo 'make fmt          format the code'
@@ -141,7 +142,7 @@ test-old: $(STAMP)
 	    encoding lars observe protocols registry server net/test_tls.py net/test_tls_identities.py))
 
 test-released: $(STAMP)
-	@tools/checks/test_released.sh $(ARGS)
+	@$(BIN)/python tools/checks/released.py $(if $(RELEASE),--release $(RELEASE)) $(if $(ALL),--all) $(ARGS)
 
 test-windows: $(STAMP)
 	@tools/checks/test_windows.sh $(ARGS)
