@@ -167,16 +167,18 @@ class _Checks:
                 self.inner.append((itemgetter(field.name), place))
             elif place.items.members:
                 self._collections.append(itemgetter(field.name))
-        self._never_none: Callable[[_FieldMap], tuple[Value, ...]] = lambda fields: ()
-        if never_none:  # with a single name, `itemgetter` would return no tuple
-            self._never_none = itemgetter(never_none[0], *never_none)
+        self._never_none = [itemgetter(name) for name in never_none]
+        self._others = [itemgetter(name) for name in self._names.difference(never_none)]
 
     def find_fault(self, models: list[Value], maps: list[_FieldMap], faults: Faults) -> bool:
         """Return True if a model has a fault in its own fields; `maps` has each `__dict__`."""
-        if not (all(map(self._names.issubset, maps)) or all(map(load_fields, models))):
-            return True
-        kinds = set(map(type, chain.from_iterable(map(self._never_none, maps))))
-        if NoneType in kinds:
+        try:
+            has_none = self._have_none(maps)
+        except KeyError:
+            if not all(map(load_fields, models)):
+                return True
+            has_none = self._have_none(maps)
+        if has_none:
             return True
         if faults is Faults.OF_ANY_DUMP:
             return False
@@ -188,6 +190,15 @@ class _Checks:
         if self._excluded and not all(map(self._excluded.isdisjoint, map(_fields_set_of, models))):
             return True
         return faults is Faults.OF_UNREAD_DUMP and not self._have_defaults(models)
+
+    def _have_none(self, maps: list[_FieldMap]) -> bool:
+        """Return True if None is where it is not allowed; raise KeyError if a field is missing."""
+        for get in self._others:
+            list(map(get, maps))
+        for get in self._never_none:  # noqa: SIM110 - a generator would cost a small model more
+            if NoneType in set(map(type, map(get, maps))):
+                return True
+        return False
 
     def _have_defaults(self, models: list[Value]) -> bool:
         """Return True if each field is set, or has the value that a receiver would give it."""
