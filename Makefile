@@ -39,7 +39,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-full test-plane test-faults test-dist test-all test-old test-released test-windows check fmt \
+.PHONY: help demo test test-full test-plane test-faults test-dist test-all test-old test-pydantic test-released test-windows check fmt \
 	docs dist ladder network inference bench sim services install clean python
 
 help:
@@ -51,6 +51,7 @@ help:
 	@echo 'make test-dist    install the wheel, the sdist and the last commit, and run the tutorial with each'
 	@echo 'make test-all     run the tests without sockets on each other supported Python (or PYTHONS=...)'
 	@echo 'make test-old     run quick tests with the oldest allowed releases of the dependencies'
+	@echo 'make test-pydantic  run everyday typed calls with the oldest supported Pydantic'
 	@echo 'make test-released  run the contract suite and the samples of the last release (or RELEASE=commit) on this source;'
 	@echo '                    ALL=1 adds the examples of its manual, and its tests that use only public names'
 	@echo 'make test-windows   run the contract suite, the tutorial and the demo under Wine'
@@ -140,6 +141,9 @@ test-old: $(STAMP)
 	  "$$python" -m pytest -q -n "$$(nproc)" --dist loadgroup --no-loadscope-reorder -m 'not sim and not slow' \
 	  $(or $(ARGS),$(addprefix unit_test/,balancing call center channel cli client cluster config \
 	    encoding lars observe protocols registry server net/test_tls.py net/test_tls_identities.py))
+
+test-pydantic: $(STAMP)
+	@tools/checks/test_pydantic.sh $(ARGS)
 
 test-released: $(STAMP)
 	@$(BIN)/python tools/checks/released.py $(if $(RELEASE),--release $(RELEASE)) $(if $(ALL),--all) $(ARGS)
