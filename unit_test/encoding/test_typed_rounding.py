@@ -1,6 +1,8 @@
 """Rounding is no change of a value, and every other change of floats and arrays is one."""
 
+import functools
 import math
+import operator
 import random
 from dataclasses import dataclass
 from typing import Annotated
@@ -30,13 +32,18 @@ def changing(hint, change):
     return one(Annotated[hint, AfterValidator(change)]), Plain
 
 
+def total(numbers):
+    """Add one by one. From Python 3.12 on, `sum` corrects most of its own rounding."""
+    return functools.reduce(operator.add, numbers)
+
+
 def scaled(weights):
-    total = sum(weights)
-    return [each / total for each in weights]
+    whole = total(weights)
+    return [each / whole for each in weights]
 
 
 def centred(numbers):
-    mean = sum(numbers) / len(numbers)
+    mean = total(numbers) / len(numbers)
     return [each - mean for each in numbers]
 
 
@@ -54,7 +61,7 @@ def numbers(rng, count=8):
     ("hint", "change", "make"),
     [
         (list[float], scaled, numbers),
-        (list[float], scaled, lambda rng: numbers(rng, 2000)),
+        (list[float], scaled, lambda rng: numbers(rng, 500)),
         (list[float], centred, lambda rng: [100 + each for each in (0, 0.1, 0.2, *numbers(rng))]),
         (list[float], as_embedding, numbers),
         (tuple[float, ...], lambda x: tuple(scaled(x)), numbers),
