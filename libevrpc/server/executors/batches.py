@@ -88,7 +88,7 @@ class Item:
 
     @property
     def ended(self) -> bool:
-        """True if nobody needs its result. A handler may need it even after its call has ended."""
+        """True if its call has ended. An own call never has, since its handler still waits."""
         return self.call is not None and self.call.ended
 
     def cancel_error(self) -> RpcError:
