@@ -19,9 +19,8 @@ class Shape:
     def __init__(self, member: Form) -> None:
         self.place = place = place_of(member.hint)
         self._takes_anything = _may_take_anything(place)
-        if isinstance(
-            member, PydanticForm
-        ):  # it may give a dataclass aliases that its record lacks
+        if isinstance(member, PydanticForm):
+            # Pydantic may give a dataclass aliases that its record lacks.
             self._takes_anything |= not all(each.is_pydantic for each in place.records.values())
         self._takes_scalars = not place.classes.isdisjoint(SCALARS - {NoneType})
         self._required = [required_keys(r) for r in place.records.values() if not r.is_array]

@@ -73,9 +73,8 @@ class ResultWriter:
         """
         schema = self._schema
         computed = self._computed
-        if (
-            not computed.exist and "any" not in schema.node_types
-        ):  # under `Any`, a model may have some
+        # Under `Any`, a model may have computed fields too.
+        if not computed.exist and "any" not in schema.node_types:
             return self._dump(value, round_trip=True, strictly=strictly)
         for_proxy = how.purpose is Purpose.RESULT
         is_read_as_model = for_proxy and not as_dict
