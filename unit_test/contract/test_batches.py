@@ -14,7 +14,7 @@ from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
 release = threading.Event()
-keyed = threading.Event()
+keyed = []
 batches = []
 
 
@@ -40,6 +40,7 @@ def run(texts):
 
 def key_of(text):
     user.set("a caller")  # The key runs in the context of its call.
+    keyed.append(text)
 
 
 @libevrpc.service(errors=[EmptyError])
@@ -65,7 +66,7 @@ class Model:
 
 @libevrpc.service
 class Pairs:
-    @libevrpc.batched(size_max=2, wait_s=60, key=lambda text: keyed.set())
+    @libevrpc.batched(size_max=2, wait_s=60, key=key_of)
     def run(self, text: list[str]) -> list[str]:
         return run(text)
 
@@ -100,18 +101,28 @@ def call(site, protocol, method, text):
 
 
 def in_one_batch(site, protocol, method, texts):
+    """Make the calls in their order while another batch runs, and return their outcomes."""
     release.clear()
     batches.clear()
+    keyed.clear()
     site.client(protocol if "http" not in protocol else "prpc")  # before several threads need it
+
+    def queue(text):
+        # The counter of calls would not do: a later call may overtake one that is only counted.
+        # An async call has joined once it has its key. A plain one gets its key after the queue.
+        before = site.server.statistics().waiting
+        future = callers.submit(call, site, protocol, method, text)
+        wait_until(
+            lambda: future.done() or text in keyed or site.server.statistics().waiting > before
+        )
+        return future
+
     with ThreadPoolExecutor(len(texts) + 1) as callers:
-        futures = []
-        for text in ("hold", *texts):
-            before = site.server.statistics().calls
-            futures.append(callers.submit(call, site, protocol, method, text))
-            wait_until(lambda before=before: batches and site.server.statistics().calls > before)
-        threading.Event().wait(0.02)  # An async call is counted before its task begins.
+        callers.submit(call, site, protocol, method, "hold")
+        wait_until(lambda: batches)
+        futures = [queue(text) for text in texts]
         release.set()
-        return [each.result() for each in futures[1:]]
+        return [each.result() for each in futures]
 
 
 @pytest.mark.parametrize("method", ["plain", "awaited"])
@@ -175,6 +186,6 @@ def test_a_handler_on_a_loop_shares_a_batch_with_a_call_of_its_connection(site, 
     for _ in range(20):  # These calls make the handler count as quick.
         client.call("Pairs.quick", "")
     first = client.future("Pairs.run", "a")
-    assert keyed.wait(WAIT_S)
+    wait_until(lambda: keyed)
     assert (client.call(f"Pairs.{method}", "b"), first.result(WAIT_S)) == ("B", "A")
     assert batches[-1][0] == ["a", "b"]
