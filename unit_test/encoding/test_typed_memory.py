@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, NamedTuple
 
 import pydantic
 import pytest
@@ -13,6 +13,7 @@ from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
 from libevrpc.encoding.typed.memory import BYTES_MAX
 from unit_test.support.codecs import BOTH
+from unit_test.support.typed import Part
 
 pytestmark = pytest.mark.live
 PROGRAM = """
@@ -100,6 +101,14 @@ class Product(pydantic.BaseModel):
     of: "Sum | Product | int"
 
 
+class Aliased(pydantic.BaseModel, populate_by_name=True):
+    size: int = pydantic.Field(alias="Size")
+
+
+class Sets(NamedTuple):
+    sets: list[set[int]]
+
+
 def sums(depth, last):
     return {"sign": "+", "of": sums(depth - 1, last)} if depth else last
 
@@ -113,8 +122,12 @@ def sums(depth, last):
         (pydantic.Json[list[Row]], "[]", json.dumps([{}] * 5000)),
         (list[Row], *([dict.fromkeys(Row.model_fields, n)] * 2500 for n in (1, -1))),
         (list[Row | dict[str, set[int]]], [{"a": []}] * 3000, [{"a": []}] * 25000),
+        (list[Aliased | dict[str, set[int]]], [{"a": []}] * 3000, [{"a": []}] * 25000),
+        (Sets, [[[]] * 20000], [[[]] * 40000]),
+        (pydantic.RootModel[list[set[int]]], [[]] * 20000, [[]] * 40000),
+        (Part, *({"weight": 1} | {f"k{n}": [] for n in range(count)} for count in (20000, 49000))),
     ],
-    ids=["nested unions", "long path", "JSON in a text", "constraints", "model or dict"],
+    ids=["unions", "path", "Json", "constraints", "or dict", "alias", "tuple", "root", "extra"],
 )
 def test_only_the_message_that_takes_the_memory_is_refused(hint, valid, costly, kind):
     for errno in 1003, 2002:
@@ -155,8 +168,9 @@ def test_a_request_is_charged_only_for_what_validators_do_refuse(kind):
     assert len(codec.decode(encode({"rows": texts(1000)}, kind), kind)["rows"]) == 1000
     with pytest.raises(RpcError, match=r"rows\[999\]\.f0: Assertion failed"):
         codec.decode(encode({"rows": texts(999) + texts(1, " ")}, kind), kind)
-    with pytest.raises(RpcError, match="bytes of memory"):
-        codec.decode(encode({"rows": texts(1000, " ")}, kind), kind)
+    for rows in texts(1000, " "), texts(1800):
+        with pytest.raises(RpcError, match="bytes of memory"):
+            codec.decode(encode({"rows": rows}, kind), kind)
 
 
 def test_the_rows_of_a_call_by_name_are_not_charged_for_errors():

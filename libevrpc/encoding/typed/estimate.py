@@ -36,6 +36,7 @@ from libevrpc.encoding.typed.models.unset import names_in_mark
 from libevrpc.encoding.typed.other_types import Plain
 from libevrpc.encoding.typed.places import ANYWHERE, Place, place_of, places_in
 from libevrpc.encoding.typed.records import Field, KeyPath, Record
+from libevrpc.encoding.typed.shapes import required_keys
 
 
 def load_untyped(payload: bytes, is_json: bool) -> Plain:
@@ -352,9 +353,15 @@ def _likeliest(value: Plain, records: list[Record], has_container: bool) -> Reco
 
 def _missing_fields(value: Plain, record: Record) -> int:
     """Return how many required fields a received map or array lacks."""
+    if record.is_root_model:
+        return 0
     count = 0
+    simple: frozenset[object] = frozenset()
+    if not record.is_array:  # Comparing keys is ten times as quick as following each field's paths.
+        simple = required_keys(record)
+        count = len(simple.difference(value))
     for field in record.fields.values():
-        if field.required:
+        if field.required and field.key not in simple:
             _, without = _given([value], record, field)
             count += len(without)
     return count

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from functools import lru_cache
 from types import NoneType
 
 from libevrpc.encoding.typed.contents import held
@@ -10,7 +11,7 @@ from libevrpc.encoding.typed.forms import Form, PydanticForm
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, Plain, Value
 from libevrpc.encoding.typed.own_types import REGISTERED
 from libevrpc.encoding.typed.places import Place, is_validator, place_of
-from libevrpc.encoding.typed.records import Record, record_of
+from libevrpc.encoding.typed.records import KEPT_MAX, Record, record_of
 
 
 class Shape:
@@ -63,6 +64,7 @@ def _may_take_anything(place: Place) -> bool:
     return False
 
 
+@lru_cache(maxsize=KEPT_MAX)
 def required_keys(record: Record) -> frozenset[object]:
     """Return the keys without which a class refuses a map. A field with several keys has none."""
     keys = set()
