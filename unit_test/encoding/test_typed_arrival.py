@@ -305,6 +305,7 @@ def test_a_model_arrives_with_its_values_and_its_set_fields(value, kind):
 def test_other_arguments_with_models():
     assert passed(SecretStr, SecretStr("a")) == SecretStr("a")
     assert passed(Any, [one(list[SecretStr])(x=["a"]), SecretStr("b")]) == [{"x": ["a"]}, "b"]
+    assert passed(Any, one(int, extra="allow")(x=1, key=SecretStr("a"))) == {"x": 1, "key": "a"}
     assert passed(Annotated[Decimal, AfterValidator(abs)], Decimal(-1)) == 1
     assert passed(Page[Cash], Page(items=[Cash()])).items == [Cash()]
     model = one(Cents)
@@ -381,6 +382,17 @@ def test_an_excluded_field_that_is_invalid_does_not_become_its_default():
         passed(model, value)
 
 
+def test_a_field_that_is_not_excluded_does_not_become_its_default():
+    model = one(str | np.ndarray, "", arbitrary_types_allowed=True)
+    with pytest.raises(RpcError, match=r"it\.x"):
+        passed(model, model(x=np.ones(2)))
+
+
+def test_a_default_that_its_own_type_refuses_may_be_assigned():
+    (value := one(Annotated[int, AfterValidator(abs)], None)(x=1)).x = None
+    assert passed(type(value), value).x is None
+
+
 def test_each_child_looks_at_a_circle_only_once():
     looks = []
 
@@ -427,6 +439,12 @@ def test_a_subclass_with_other_aliases_arrives_as_its_base():
     team = Imported(memberNames=["ada"])
     by_name = Codec(base).decode(encode(team, MSGPACK, Purpose.BY_NAME))
     assert passed(base, team) == returned(base, team) == by_name == base(member_names=["ada"])
+
+    class Strict(Imported, extra="forbid"):  # it would refuse the keys of its base
+        pass
+
+    team = Strict(memberNames=["ada"])
+    assert Codec(Strict).decode(encode(team, MSGPACK, Purpose.BY_NAME)) == team
 
 
 def test_a_mark_cannot_hide_that_a_constant_default_was_replaced():

@@ -12,6 +12,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, PlainSerializer, PlainValidator, model_validator
 
 from libevrpc import RpcError
+from libevrpc.encoding.typed.rounding import are_arrays_equal
 from unit_test.support.codecs import BOTH, failing, one, passed, returned
 
 CHANGED = "it.x: the value would arrive changed"
@@ -128,6 +129,8 @@ def test_weights_in_the_fields_of_models_are_sent():
         (list[float], lambda x: [each + 0.5 for each in x], [1e6, 4.0]),
         (list[float], lambda x: [each * 1.00001 for each in x], [0.1, 0.2]),
         (list[float], lambda x: [x[0], x[1] + 1], [math.inf, 1.0]),
+        (list[float], lambda x: [0.0 if math.isnan(x[0]) else math.nan], [1.0]),
+        (list[float], lambda x: [0.0 if math.isnan(x[0]) else math.nan], [math.nan]),
         (dict[str, float], lambda x: x | {"rate": x["rate"] / 100}, {"at": 1.7e9, "rate": 5.0}),
         (np.ndarray, lambda x: x + 1, np.array([1.8e9])),
         (list[int], lambda x: [each + 1 for each in x], [10**18]),
@@ -159,6 +162,9 @@ def test_standard_scores_of_float32_are_sent():
 def test_a_serializer_that_rounds_is_avoided():
     model = one(Annotated[list[float], PlainSerializer(lambda x: [round(each, 8) for each in x])])
     assert passed(model, model(x=[1 / 3])).x == [1 / 3]
+    rounding = PlainSerializer(lambda x: x.round(8).tolist())
+    model = one(Annotated[np.ndarray, PlainValidator(np.asarray), rounding])
+    assert passed(model, model(x=[1 / 3])).x == [1 / 3]
 
 
 def test_missing_numbers_are_equal():
@@ -166,6 +172,24 @@ def test_missing_numbers_are_equal():
     rng = np.random.default_rng(1)
     for _ in range(20):
         assert np.isnan(passed(cls, cls(np.append(rng.random(8), math.nan))).x[-1])
+    for cls in changing(list[float], lambda x: [*centred(x[:-1]), x[-1]]):
+        for _ in range(20):
+            assert math.isnan(passed(cls, cls(x=[*numbers(rng), math.nan])).x[-1])
+
+
+@pytest.mark.parametrize(
+    ("sent", "read", "are_equal"),
+    [
+        (np.array([1, 2]), np.array([1, 2]), True),
+        (np.array([1]), np.array([1 + 1e-15]), False),
+        (np.array([1 + 1e-15]), np.array([1]), False),
+        (np.array(["a", 0.3], object), np.array(["a", 0.1 + 0.2], object), True),
+        (np.array(["a", 0.3], object), np.array(["a", 0.4], object), False),
+        (np.array(["a", 0.3], object), np.array(["b", 0.3], object), False),
+    ],
+)
+def test_only_the_floats_of_an_array_or_a_table_may_be_rounded(sent, read, are_equal):
+    assert are_arrays_equal(sent, read, allows_rounding=True) is are_equal
 
 
 @BOTH

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 
 import jsonschema
 import msgpack
+import msgspec
 import numpy as np
 import pydantic
 import pytest
@@ -19,6 +20,7 @@ from typing_extensions import TypeAliasType
 from libevrpc import RpcError
 from libevrpc.encoding.conversion import converter
 from libevrpc.encoding.typed.bytes_as_text import with_bytes
+from libevrpc.encoding.typed.choices import ChoiceForm
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
 from libevrpc.encoding.typed.json_schemas import schemas_of
 from libevrpc.encoding.typed.places import place_of
@@ -93,6 +95,14 @@ class Archive:
     entries: "list[Archive | Upload]"
 
 
+@dataclass
+class Holder:
+    it: list[Upload] | list[Link]
+
+    def __post_init__(self):
+        assert self.it
+
+
 def counted(data):
     value = Counted(data)
     value.hits = 3
@@ -158,6 +168,9 @@ def test_json_has_base64_and_its_schema_says_so():
 def test_msgpack_has_text_only_where_it_means_the_same():
     assert shown(Source, Upload(b"abcd"), MSGPACK)["data"] == "abcd"  # 0.3.0 reads only this
     assert shown(Source, Upload(PNG), MSGPACK)["data"] == PNG
+    assert shown(list[bytes] | list[int], [b"a"], MSGPACK) == ["a"]
+    described = Annotated[bytes, msgspec.Meta(description="a")]
+    assert with_bytes("a", place_of(described | Part)) == b"a"
     assert received(Source, {"data": "abcd"}, MSGPACK) == Upload(b"abcd")
     assert received(Source, {"data": b"abcd"}, MSGPACK) == Upload(b"abcd")
     for send in passed, returned:
@@ -194,6 +207,8 @@ def test_an_invalid_member_does_not_become_a_smaller_one(kind):
         received(Image | Named, {"name": "a", "data": [b"\xff"]}, kind)
     with failing("it.data: this required field is missing"):
         received(Source, {}, kind)
+    with failing("it.data: Expected `bytes`"):
+        received(make_dataclass("Two", [("data", int), ("name", str)]) | Counted, {"data": 5}, kind)
 
 
 @BOTH
@@ -201,10 +216,22 @@ def test_what_pydantic_takes_is_still_taken(kind):
     assert received(Upload | Named, {"name": "a", "size": "5"}, kind) == Named("a", 5)
     assert returned(Upload | Named, {"name": "a", "size": "5"}, kind) == Named("a", 5)
     assert returned(Upload | Named, Named("a", "5"), kind) == Named("a", 5)
+    lax = {"name": "a", "size": "5", "data": "YQ=="}
+    assert received(Named | Image, lax, kind) == Named("a", 5)
+    fields = [("name", str), ("size", int), ("data", bytes), ("owner", str)]
+    assert received(Named | make_dataclass("Owned", fields), lax, kind) == Named("a", 5)
+    assert repr(received(list[float] | list[int] | bytes, [1], kind)) == "[1]"
     dated = make_dataclass("Dated", [("name", date)])
     assert received(Upload | dated | Named, {"name": "2030-01-01"}, kind) == received(
         dated | Named, {"name": "2030-01-01"}, kind
     )
+
+
+def test_pydantic_never_writes_bytes_as_text_in_json():
+    sized = make_dataclass("Sized", [("data", bytes), ("size", int)])
+    assert returned(sized | Link, sized(b"abcd", "5"), MSGPACK) == sized(b"abcd", 5)
+    with failing("it.size: Expected `int`"):  # "abcd" would be read as base64
+        returned(sized | Link, sized(b"abcd", "5"), JSON)
 
 
 @BOTH
@@ -214,6 +241,7 @@ def test_a_dict_a_generator_and_a_subclass_stand_for_a_member(kind):
         assert send(Source, {"data": PNG}, kind) == Upload(PNG)
         assert send(list[Upload] | list[Link], iter([Link("a")]), kind) == [Link("a")]
         assert send(Source, stored(b"a"), kind) == Upload(b"a")
+    assert returned(Holder, {"it": iter([Link("a")])}, kind) == Holder([Link("a")])
     for value in stored(b"a"), {"data": b"a", "owner": "secret"}:
         assert b"secret" not in Codec(Source).encode_checked(value, kind)
 
@@ -226,7 +254,17 @@ def test_the_code_of_a_member_applies_once(kind):
         passed(Bill | Link, Bill(1999), kind)
     doubled = Annotated[int, AfterValidator(lambda count: 2 * count)]
     assert shown(doubled | Upload, 2) == passed(doubled | Upload, 2, kind) == 4
+    assert passed(doubled | timedelta, 2, kind) == 4
     assert not passed(Card | Upload, Card(), kind).model_fields_set
+
+
+@BOTH
+def test_a_member_that_its_keys_identify_is_built_once(kind):
+    built = []
+    hooks = {"__post_init__": lambda self: built.append(self.count)}
+    noted = make_dataclass("Noted", [("count", int)], namespace=hooks)
+    received(noted | Link, {"count": 1}, kind)
+    assert built == [1]
 
 
 @BOTH
@@ -243,6 +281,9 @@ def test_a_member_that_would_arrive_as_another_is_refused(kind):
 def test_the_switch_sends_a_member_that_arrives_changed(monkeypatch):
     monkeypatch.setenv("LIBEVRPC_COMPAT", "0.2")
     assert passed(Bill | Named | one(int), Bill(10_000)).total == 1
+    twin = make_dataclass("Twin", [("data", bytes), ("hits", int, 0)])
+    with failing("it: a Twin would arrive as a Counted"):  # the switch is only for arguments
+        returned(Counted | twin, twin(PNG))
 
 
 @BOTH
@@ -253,12 +294,26 @@ def test_a_list_names_the_item_that_does_not_fit(kind):
             send(list[Tagged | Link], [Link("a"), Tagged(5)], kind)
         with failing("it: Expected `array`"):
             send(list[Tagged | Link], 5, kind)
+    with failing("it: Expected `array`"):  # the server refuses it, and not only a proxy
+        shown(list[Tagged | Link], 5)
+
+
+@pytest.mark.parametrize(
+    ("member", "kind"), [(Tagged(b"a"), MSGPACK), ({"a": 1}, MSGPACK), ({"a": 1}, JSON)]
+)
+def test_pydantic_carries_a_whole_list_if_that_changes_nothing(member, kind, monkeypatch):
+    hint = list[Part | (dict[str, Any] if type(member) is dict else Tagged)]
+    for step in "read", "write":
+        monkeypatch.setattr(ChoiceForm, step, None)
+    assert passed(hint, [Part(weight=1), member], kind) == [Part(weight=1), member]
 
 
 @BOTH
 def test_an_array_in_a_union_is_writable(kind):
     found = passed(np.ndarray | Part, np.ones(20_000), kind)
     assert (found.sum(), found.flags.writeable) == (20_000, True)
+    with failing("it: "):
+        returned(np.ndarray | Part, object(), kind)
 
 
 @BOTH

@@ -46,7 +46,7 @@ def _tolerances(epsilon: float, largest: float) -> tuple[float, float]:
 def are_vectors_close(one: Collection[Value], other: Collection[Value]) -> bool:
     """Return True if two collections of equal length have floats that differ only by rounding."""
     numbers = [*one, *other]
-    if not numbers or not all(isinstance(each, float) for each in numbers):
+    if not all(isinstance(each, float) for each in numbers):
         return False
     largest = max(filter(math.isfinite, map(abs, numbers)), default=0.0)
     relative, absolute = _tolerances(sys.float_info.epsilon, largest)
