@@ -49,9 +49,10 @@ def on_any_loop() -> bool:
 
 def running_asyncio_loop() -> AbstractEventLoop | None:
     """Return the asyncio loop that this thread runs now, if there is one."""
-    asyncio = sys.modules.get("asyncio")  # A server without async handlers does not import it.
+    # A server without async handlers does not import asyncio. A handler may be importing it now.
+    get_running_loop = getattr(sys.modules.get("asyncio"), "get_running_loop", None)
     try:
-        return None if asyncio is None else asyncio.get_running_loop()
+        return None if get_running_loop is None else get_running_loop()
     except RuntimeError:
         return None
 

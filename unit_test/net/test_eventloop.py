@@ -7,6 +7,7 @@ import socket
 import sys
 import threading
 from collections.abc import Iterator
+from types import ModuleType
 
 import pytest
 
@@ -189,3 +190,8 @@ def test_threads_of_a_forked_child_are_no_loops(loop: EventLoop) -> None:
     assert on_loop.wait(WAIT_S)
     # a thread of the child may get the number that the loop has in the parent
     assert result_in_child(lambda: len(eventloop_module.LOOP_THREADS)) == 0
+
+
+def test_a_thread_may_block_while_another_imports_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "asyncio", ModuleType("asyncio"))
+    assert eventloop_module.may_block()
