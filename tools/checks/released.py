@@ -52,10 +52,12 @@ class Stage:
     Attributes:
         title: what the summary calls it.
         words: the arguments of pytest.
+        is_repeated: whether a test gets a second run before its failure counts as a break.
     """
 
     title: str
     words: Sequence[str]
+    is_repeated: bool = False
 
 
 def find_release(name: str) -> Release:
@@ -127,7 +129,8 @@ def stages(copy: Path, words: Sequence[str], with_all: bool) -> Iterator[Stage]:
     yield Stage("the contract suite and the samples", [*PARALLEL, *suite, *words])
     if with_all:
         rest = ["-m", "not slow and not sim", *(f"--ignore={each}" for each in suite)]
-        yield Stage("the manual and the public tests", [*PARALLEL, *rest, *words])
+        # A test that depends on timing cannot be corrected in its release any more.
+        yield Stage("the manual and the public tests", [*PARALLEL, *rest, *words], is_repeated=True)
 
 
 def run_pytest(copy: Path, release: Release, words: Sequence[str]) -> tuple[int, list[str]]:
@@ -157,7 +160,7 @@ def run_stage(copy: Path, release: Release, stage: Stage) -> tuple[bool, list[st
     began_s = time.monotonic()
     status, failed = run_pytest(copy, release, ["--cache-clear", *stage.words])
     at_first = failed
-    if status == TESTS_FAILED:  # A test with a race cannot be corrected in its release any more.
+    if status == TESTS_FAILED and stage.is_repeated:
         print(f"\n{release.commit}: the failed tests again", flush=True)
         status, failed = run_pytest(copy, release, ["--last-failed", *stage.words])
     outcome = "FAILED" if status else "passed"

@@ -127,7 +127,7 @@ def test_once():
         "abc", "", {"LIBEVRPC_COMPAT": "0.2"}, exceptions={"test_old.py::test_known": ""}
     )
     words = [f"--basetemp={tmp_path / 'run'}"]
-    has_passed, lines = run_stage(tmp_path, release, Stage("all", words))
+    has_passed, lines = run_stage(tmp_path, release, Stage("all", words, is_repeated=True))
     assert not has_passed
     assert re.fullmatch(r"FAILED +\d+ s  all", lines[0])
     assert lines[1:] == [
