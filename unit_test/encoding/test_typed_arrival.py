@@ -441,9 +441,9 @@ def test_a_subclass_with_other_aliases_arrives_as_its_base():
     assert passed(base, team) == returned(base, team) == by_name == base(member_names=["ada"])
 
     class Strict(Imported, extra="forbid"):  # it would refuse the keys of its base
-        pass
+        key: SecretStr  # so that Pydantic's own dump cannot take over
 
-    team = Strict(memberNames=["ada"])
+    team = Strict(memberNames=["ada"], key="a")
     assert Codec(Strict).decode(encode(team, MSGPACK, Purpose.BY_NAME)) == team
 
 

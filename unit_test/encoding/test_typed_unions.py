@@ -313,7 +313,7 @@ def test_an_array_in_a_union_is_writable(kind):
     found = passed(np.ndarray | Part, np.ones(20_000), kind)
     assert (found.sum(), found.flags.writeable) == (20_000, True)
     with failing("it: "):
-        returned(np.ndarray | Part, object(), kind)
+        passed(np.ndarray | Part, object(), kind)
 
 
 @BOTH

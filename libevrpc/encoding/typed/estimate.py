@@ -356,12 +356,12 @@ def _missing_fields(value: Plain, record: Record) -> int:
     if record.is_root_model:
         return 0
     count = 0
-    simple: frozenset[object] = frozenset()
-    if not record.is_array:  # Comparing keys is ten times as quick as following each field's paths.
-        simple = required_keys(record)
-        count = len(simple.difference(value))
+    compared: frozenset[object] = frozenset()
+    if not record.is_array:  # Comparing keys is far quicker than following each field's paths.
+        compared = required_keys(record)
+        count = len(compared.difference(value))
     for field in record.fields.values():
-        if field.required and field.key not in simple:
+        if field.required and field.key not in compared:
             _, without = _given([value], record, field)
             count += len(without)
     return count

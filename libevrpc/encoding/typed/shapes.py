@@ -66,7 +66,7 @@ def _may_take_anything(place: Place) -> bool:
 
 @lru_cache(maxsize=KEPT_MAX)
 def required_keys(record: Record) -> frozenset[object]:
-    """Return the keys without which a class refuses a map. A field with several keys has none."""
+    """Return the keys without which a class refuses a map; skip fields with several keys."""
     keys = set()
     for field in record.fields.values():
         if field.required and set(field.read_paths) <= {(field.key,)}:
