@@ -144,6 +144,7 @@ nav:
       - Programs and settings:
           - reference/cli.md
           - reference/configuration.md
+          - reference/editions.md
           - reference/types.md
           - reference/errors.md
           - reference/limits.md

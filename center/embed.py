@@ -22,6 +22,7 @@ from center.runner import Runner, credentials_of
 from center.startup import CenterConfig, load_center
 from libevrpc import RpcClient, UsageError
 from libevrpc.clock import monotonic_s
+from libevrpc.config.loading import INTERNAL
 from libevrpc.config.settings import CenterSettings
 from libevrpc.errors import ConfigError
 from libevrpc.gen import center_pb2
@@ -134,7 +135,7 @@ class CenterNode:
         own: dict[str, Any] = credentials_of(settings) | {"tls_ca_file": settings.tls_cert_file}
         if settings.tls_client_cert == "optional":  # the port may not accept it from a client
             own.update(tls_cert_file="", tls_key_file="")
-        with RpcClient(self.address, timeout_s=timeout_s, **own) as client:
+        with RpcClient(self.address, timeout_s=timeout_s, **own, **INTERNAL) as client:
             found: center_pb2.StatusResponse = client.stub(CENTER).Status(
                 center_pb2.StatusRequest()
             )

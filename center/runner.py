@@ -72,6 +72,7 @@ from center.serving.service import WAIT_MAX_S, CenterService, status_message
 from center.store import Store
 from libevrpc import Deferred, RpcServer
 from libevrpc.clock import boottime_s
+from libevrpc.config.loading import INTERNAL
 from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.errors import ConfigError, Errno, EvrpcError, ProtocolError
 from libevrpc.gen import center_pb2
@@ -216,7 +217,7 @@ def ask_for_list(peer: int, address: str, token_file: str, **tls: Any) -> ListAn
     from libevrpc import RpcClient  # imported here because few centers ever need it
 
     try:
-        with RpcClient(address, token_file=token_file, **tls) as client:
+        with RpcClient(address, token_file=token_file, **tls, **INTERNAL) as client:
             request = center_pb2.StatusRequest()
             status = client.stub(_CENTER).Status(request, timeout_s=ASK_TIMEOUT_S)
     except EvrpcError as exc:  # no answer, or the token file is unreadable by now
@@ -387,6 +388,7 @@ class Runner:
             inflated_bytes_max=REQUEST_BYTES_MAX,
             inline_warn_s=HELD_WARN_S,
             slow_call_s=2 * WAIT_MAX_S,
+            **INTERNAL,
         )
         service = CenterService(self.snapshot, self._polls, self, self._figures, settings=settings)
         server.add_service(service, inline=True)

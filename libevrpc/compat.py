@@ -1,34 +1,308 @@
-"""Read `LIBEVRPC_COMPAT`, which restores the behaviour of a release where today's conflicts.
+"""The table of all rules in which the editions and earlier releases differ.
 
-The upgrade guide lists what the switch changes. The callers of this module are the same list.
+The setting `edition` chooses the rules of one server or client. `LIBEVRPC_COMPAT` adds those of an
+earlier release to a whole process. Code asks whether a named `Rule` holds, never for a version.
+
+A released edition never changes, so a better default becomes a new row of the newest edition.
+tools/generate/settings.py writes the tables of docs/reference/editions.md from these rows.
 """
 
 import os
+from collections.abc import Mapping
+from enum import Enum
+from typing import NamedTuple
 
 from libevrpc.errors import ConfigError
 
-__all__: list[str] = []  # programs set the variable, and import nothing
+__all__: list[str] = []  # programs set a setting or a variable, and import nothing
 
+EDITIONS = ("0.2", "0.3", "0.4")
+DEFAULT_EDITION = "0.3"
+"""No rule holds in this edition: each row describes a difference from it."""
 VARIABLE = "LIBEVRPC_COMPAT"
 
 
-def like_0_1() -> bool:
-    """Return whether the environment asks for the behaviour of 0.1.0.
+class Difference(NamedTuple):
+    """One row of the table. Its texts are in Markdown, with links from docs/reference/.
+
+    Attributes:
+        side: the programs whose edition decides.
+        case: the situation that the rule is for.
+        rule: what happens where the rule holds.
+        otherwise: what happens elsewhere.
+        advice: what a program changes when it moves from the older behaviour to the newer one.
+        edition: the edition that has the rule, if any does.
+        release: the newest value of `LIBEVRPC_COMPAT` that turns the rule on, if any does.
+        is_silent: a program that relies on the older behaviour gets no error.
+    """
+
+    side: str
+    case: str
+    rule: str
+    otherwise: str
+    advice: str
+    edition: str = ""
+    release: str = ""
+    is_silent: bool = False
+
+
+class Rule(Enum):
+    """A behaviour that differs from that of the default edition."""
+
+    # -- edition 0.4 --------------------------------------------------------------------
+
+    ONLY_MARKED_CONVERTERS = Difference(
+        "Server",
+        "An interceptor may convert or change a result",
+        "The reply is [the result as the handler and the converters left it]"
+        "(interceptors.md#the-reply), unless an interceptor uses `call.response`",
+        "The server [guesses](interceptors.md#without-edition-04) from the interceptor's code, and"
+        " searches the result for changes",
+        "Mark converters with `@libevrpc.converter`, and flush before the handler returns",
+        edition="0.4",
+        is_silent=True,
+    )
+    SENDS_UNSET_FIELDS = Difference(
+        "Client",
+        "A [model in an argument](types.md#models-in-arguments) has a field that was not set",
+        "Its value is sent, and the field still counts as not set",
+        "It is left out, so the server's default replaces the caller's",
+        "Upgrade servers to 0.3.0 or later",
+        edition="0.4",
+        is_silent=True,
+    )
+    KEEPS_EXCLUDED_FIELDS = Difference(
+        "Client",
+        "A model in an argument has an excluded field with a default",
+        "The field stays with the caller, and the handler gets the default",
+        "It is sent if it can be",
+        "Do not exclude a field that the handler needs",
+        edition="0.4",
+        is_silent=True,
+    )
+    SERVE_SPAWNS = Difference(
+        "Server",
+        "`libevrpc serve` [starts several processes](processes.md#start-methods)",
+        "It spawns them, so they share nothing",
+        "It guesses whether a fork is safe",
+        "Pass `--start-method fork` to share what the import has made",
+        edition="0.4",
+        is_silent=True,
+    )
+    INSTALLED_SERVES_ONLY_GRPC = Difference(
+        "Server",
+        "A grpcio server [has moved](grpcio.md) by `install()` or `libevrpc run`",
+        "Its ports serve nothing that grpcio would not",
+        "They also serve pages, metrics, descriptions and the other protocols",
+        "Set `wires` or `monitor_pages` for what you want to serve",
+        edition="0.4",
+    )
+    INSTALLED_STOP_LEAVES_HANDLERS = Difference(
+        "Server",
+        "Such a server stops without a grace period",
+        "The stop does not wait for cancelled handlers",
+        "It waits for them for a while",
+        "Shut down the thread pool to wait for them",
+        edition="0.4",
+        is_silent=True,
+    )
+    ASYNCIO_READS = Difference(
+        "Server",
+        "`asyncio_reads` is not given",
+        "It is on, which [saves CPU time](../howto/asyncio.md#save-cpu-time-under-load)",
+        "It is off",
+        "Turn it off if something blocks the asyncio loop",
+        edition="0.4",
+        is_silent=True,
+    )
+    READY_NEEDS_REGISTRY = Difference(
+        "Server",
+        "`ready_needs_registry` is not given, and there is a `registry`",
+        "It is on, so probes [wait for the registration](server.md#readiness-and-the-registry)",
+        "It is off",
+        "Turn it off if the server must be ready without its registry",
+        edition="0.4",
+    )
+    EAGER_REQUESTS = Difference(
+        "Client",
+        "`eager_requests` is not given",
+        "It is on, so short calls [pass long ones](flow-control.md#eager-requests)",
+        "It is off",
+        "Wait for a call before you make one that must start after it",
+        edition="0.4",
+        is_silent=True,
+    )
+
+    # -- edition 0.2 --------------------------------------------------------------------
+
+    CHECKS_REPLY_LAST = Difference(
+        "Server",
+        "Only an interceptor's commit makes a result valid, as with `None` in `id: int`",
+        "It is checked after the commit",
+        "It is [checked before](interceptors.md#the-reply), and the call fails",
+        "Flush in the handler",
+        edition="0.2",
+        release="0.2",
+    )
+    SENDS_CHANGED_ARGUMENTS = Difference(
+        "Client",
+        "The server's validation [would change an argument](types.md#models-in-arguments)",
+        "It arrives changed",
+        "The call fails",
+        "Pass a dict",
+        edition="0.2",
+        release="0.2",
+    )
+    SENDS_FIELDS_OF_SUBCLASSES = Difference(
+        "Sender",
+        'A subclass stands for a model with `extra="allow"`',
+        "Its own fields arrive as extra fields",
+        "They are left out",
+        "Annotate `SerializeAsAny[Model]` or a union",
+        edition="0.2",
+        release="0.2",
+        is_silent=True,
+    )
+    SENDS_OWN_JSON_OF_MODELS = Difference(
+        "Client",
+        "A model in an argument excludes a field, or masks it as a secret or by a serializer",
+        "The value does not travel",
+        "The handler gets the value that the caller holds",
+        "Send a model that lacks the field",
+        edition="0.2",
+        is_silent=True,
+    )
+    SERVE_FORKS = Difference(
+        "Server",
+        "`libevrpc serve` starts several processes",
+        "It forks unless the program has threads of Python or has called `process_index()`",
+        "It [also spawns](processes.md#start-methods) for native threads and process pools",
+        "Pass `--start-method fork`",
+        edition="0.2",
+        is_silent=True,
+    )
+
+    # -- release 0.1.0, which has no edition --------------------------------------------
+
+    SERVES_STORED_METHODS = Difference(
+        "Server",
+        "A plain object stores its own method, as in `self.price = lru_cache(self._price)`",
+        "It is served",
+        "It is skipped with a warning",
+        'Pass `methods=["price"]`',
+        release="0.1",
+    )
+    ZEROES_MISSING_FIELDS = Difference(
+        "Receiver",
+        "A dataclass field is missing, has no default and cannot be `None`",
+        "It is zero or empty",
+        "The call fails, except over TinyRPC and gee-rpc",
+        "Give it a default",
+        release="0.1",
+    )
+    BYTES_PARAMETERS_TAKE_TEXT = Difference(
+        "Server",
+        "JSON has a string for a `bytes` parameter",
+        "It arrives as `str`",
+        "It is decoded as base64",
+        "Send base64, or annotate `str`",
+        release="0.1",
+        is_silent=True,
+    )
+    PREFERS_SNAKE_CASE_HANDLERS = Difference(
+        "Server",
+        "A protobuf service has both `Echo` and `echo`",
+        "`echo` is used",
+        "`Echo` is used, and a working one that is only inherited raises `UsageError`",
+        "Name the handler as in the `.proto` file",
+        release="0.1",
+        is_silent=True,
+    )
+    CONFINES_SCOPE_TO_THREAD = Difference(
+        "Server",
+        "Another thread makes calls in a copy of a handler's context",
+        "They inherit its deadline and metadata only if the method is async, streams, or has an"
+        " interceptor, a concurrency limit or restricted callers",
+        "They inherit both",
+        "Start the work inside `with libevrpc.detached():`",
+        release="0.1",
+        is_silent=True,
+    )
+    CALLER_READS_UPLOADS = Difference(
+        "Client",
+        "A blocking upload reads an iterator",
+        "The caller's thread reads it, so a blocked iterator delays the deadline",
+        "Another thread reads it, without the caller's `threading.local` values, locks or sqlite3"
+        " connections",
+        "Pass a list, or open the source inside the generator",
+        release="0.1",
+        is_silent=True,
+    )
+    SERVES_SHORT_NAMES_OVER_HTTP2 = Difference(
+        "Server",
+        "A JSON call over HTTP/2, which a server with TLS prefers, uses a protobuf service's short"
+        " name",
+        "It is served, so a proxy's deny rules must cover both names",
+        "The client must retry over HTTP/1.1, as curl and browsers do",
+        "Use the full name",
+        release="0.1",
+    )
+    TOLERATES_RULES_OF_OTHER_PACKAGES = Difference(
+        "Server",
+        "An `allow` rule names `shop.v1.Orders`, and a wider rule covers the served"
+        " `shop.v2.Orders`",
+        "The server warns",
+        "It raises `ConfigError`",
+        "Add a rule for the served name",
+        release="0.1",
+    )
+    COMMAND_PRINTS_HEXADECIMAL = Difference(
+        "Command",
+        "`libevrpc call` handles bytes",
+        "It prints hexadecimal, and sends strings unchanged",
+        "It prints and reads base64",
+        "Convert saved output, because hexadecimal can be valid base64 for other bytes",
+        release="0.1",
+        is_silent=True,
+    )
+
+    def holds(self, edition: str = "") -> bool:
+        """Return True if this rule applies to a server or client with the setting `edition`.
+
+        Only a rule that no edition has can be asked for without one.
+
+        Raises:
+            ConfigError: `LIBEVRPC_COMPAT` has an unknown value.
+        """
+        row = self.value
+        assert edition or not row.edition, f"{self.name} depends on the edition"
+        if row.edition and row.edition == edition:
+            return True
+        return bool(row.release) and row.release in kept_releases()
+
+
+SWITCHES: Mapping[str, Mapping[str, Rule]] = {
+    "server": {
+        "asyncio_reads": Rule.ASYNCIO_READS,
+        "ready_needs_registry": Rule.READY_NEEDS_REGISTRY,
+    },
+    "client": {"eager_requests": Rule.EAGER_REQUESTS},
+}
+"""The settings of each section that a rule turns on, unless they are given."""
+
+
+def kept_releases() -> tuple[str, ...]:
+    """Return the releases whose rules `LIBEVRPC_COMPAT` asks for.
 
     Raises:
         ConfigError: the variable has an unknown value.
     """
-    return _release().startswith("0.1")
-
-
-def like_0_2() -> bool:
-    """Return whether it asks for a behaviour that 0.1.0 and 0.2.0 share. Raises as `like_0_1`."""
-    return bool(_release())
-
-
-def _release() -> str:
     text = os.environ.get(VARIABLE, "")
     release = text.strip().strip("\"'").strip()  # Docker's --env-file keeps quotes
-    if release not in ("", "0.1", "0.1.0", "0.2", "0.2.0"):
+    if release in ("0.1", "0.1.0"):
+        return "0.1", "0.2"
+    if release in ("0.2", "0.2.0"):
+        return ("0.2",)
+    if release:
         raise ConfigError(f"environment variable {VARIABLE} = {text}: must be 0.1, 0.2 or empty")
-    return release
+    return ()

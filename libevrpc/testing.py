@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
@@ -15,8 +16,9 @@ from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import ServerStream
 from libevrpc.client.client import RpcClient
 from libevrpc.clock import monotonic_s
+from libevrpc.config.loading import EDITION_VARIABLE, NO_CONFIG, load_settings
 from libevrpc.config.patterns import patterns_of
-from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.config.settings import ClientSettings, ServerSettings, Settings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, UsageError
 from libevrpc.protocols.events import Head, Request
 from libevrpc.server.calls.authentication import PeerCredentials
@@ -33,7 +35,8 @@ __all__ = ["Controller", "Faults", "Served", "serve"]
 def serve(*services: object, interceptors: Iterable[Interceptor] = (), **settings: Any) -> Served:
     """Return a server on a free loopback port and its clients, for `with` or `async with`.
 
-    libevrpc's environment variables are ignored, so they cannot make a test join a real registry.
+    The variables of settings and `LIBEVRPC_CONFIG` are ignored, so they cannot make a test join a
+    real registry. `LIBEVRPC_EDITION` applies, and the clients have the server's edition.
 
     Args:
         *services: typed services, plain objects or instances of a `libevrpc.service_base`. You can
@@ -41,11 +44,10 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
         interceptors: the server's interceptors.
         **settings: the server's settings.
     """
-    defaults = asdict(
-        ServerSettings(
-            listen=("127.0.0.1:0",), drain_s=0.0, switch_interval_s=0.0, keep_freed_bytes=0
-        )
-    )
+    usual = {"listen": "127.0.0.1:0", "drain_s": 0.0, "switch_interval_s": 0.0}
+    registry = settings.get("registry") or ""  # An edition's defaults depend on it.
+    deciding = {"edition": settings.get("edition"), "registry": "".join(registry)}
+    defaults = _defaults_of(ServerSettings, usual | deciding)
     for name in ("half_request_timeout_s", "handshake_timeout_s"):
         del defaults[name]  # if given, they limit the total time
     server = RpcServer(interceptors=interceptors, **(defaults | settings))
@@ -59,6 +61,13 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
         else:
             server.add_object(each)
     return Served(server, _FaultInjector(parts_of(server)).faults)
+
+
+def _defaults_of(kind: type[Settings], given: dict[str, Any]) -> dict[str, Any]:
+    """Return all settings as arguments, so that they win over the environment."""
+    environ = {EDITION_VARIABLE: os.environ.get(EDITION_VARIABLE, "")}
+    settings = load_settings(kind, arguments=given | {"keep_freed_bytes": 0}, environ=environ)
+    return asdict(settings) | {"config": NO_CONFIG}
 
 
 class Served:
@@ -79,9 +88,9 @@ class Served:
         self.faults = faults
 
     def _connect(self) -> Self:
-        settings = asdict(
-            ClientSettings(token_file=self.server.settings.token_file, keep_freed_bytes=0)
-        )
+        own = self.server.settings
+        given = {"token_file": own.token_file, "edition": own.edition}
+        settings = _defaults_of(ClientSettings, given)
         self.address = self.server.address
         self.client = RpcClient(self.address, **settings)
         self.async_client = aio.RpcClient(self.address, **settings)

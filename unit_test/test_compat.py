@@ -3,14 +3,14 @@
 import pytest
 
 from libevrpc import ConfigError, RpcClient, RpcServer
-from libevrpc.compat import like_0_1
+from libevrpc.compat import Rule
 from libevrpc.config.loading import warn_of_unknown_variables
 
 
 @pytest.mark.parametrize("text", ["0.1", "0.1.0", " 0.1\r", '"0.1"', " '0.1' ", "", " ", '""'])
 def test_spaces_and_quotes_are_ignored(monkeypatch, text):
     monkeypatch.setenv("LIBEVRPC_COMPAT", text)
-    assert like_0_1() == ("0.1" in text)
+    assert Rule.SERVES_STORED_METHODS.holds() == ("0.1" in text)
 
 
 @pytest.mark.parametrize("make", [RpcServer, RpcClient])

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from center.monitoring.figures import EXCHANGE_S
+from libevrpc.config.loading import INTERNAL
 from libevrpc.errors import EvrpcError
 from libevrpc.gen import center_pb2
 from libevrpc.observe.failures import get_logger
@@ -112,6 +113,7 @@ class Exchange:
                 wire="prpc",
                 keep_freed_bytes=0,
                 **own,
+                **INTERNAL,
             )
             self._clients[center].enter_context(client)
             self._calls[center, switched] = client.stub(OVERVIEW).Figures

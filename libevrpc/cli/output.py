@@ -13,7 +13,7 @@ from functools import partial
 from io import TextIOWrapper
 from typing import Any, TextIO
 
-from libevrpc import compat
+from libevrpc.compat import Rule
 from libevrpc.encoding.byte_places import to_base64
 from libevrpc.errors import Errno, EvrpcError, RpcError, StatusCode, UsageError, errno_of
 from libevrpc.observe.oneline import visible
@@ -117,7 +117,9 @@ def _printable(encoding: str, found: re.Match[str]) -> str:
 
 
 def _as_text(value: object) -> str:
-    return value.hex() if isinstance(value, bytes) and compat.like_0_1() else str(to_base64(value))
+    if isinstance(value, bytes) and Rule.COMMAND_PRINTS_HEXADECIMAL.holds():
+        return value.hex()
+    return str(to_base64(value))
 
 
 def _with_text_keys(value: Any) -> Any:

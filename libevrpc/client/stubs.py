@@ -12,7 +12,6 @@ from typing import Any, ClassVar, Generic, Never, Protocol, TypedDict, Unpack
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 
-from libevrpc import compat
 from libevrpc.client.broadcast import Mode, broadcast
 from libevrpc.client.controller import ClientController, unknown_argument
 from libevrpc.client.drivers import send_oneway
@@ -21,6 +20,7 @@ from libevrpc.client.method import ClientProtocol, MethodSpec
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import run, start
 from libevrpc.client.streaming import Exchange, StreamCall, start_upload
+from libevrpc.compat import Rule
 from libevrpc.errors import UsageError, with_article
 from libevrpc.native import accelerated
 from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
@@ -240,7 +240,7 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
         Raises:
             RpcError: the call failed.
         """
-        here = type(requests) in (list, tuple) or compat.like_0_1()
+        here = type(requests) in (list, tuple) or Rule.CALLER_READS_UPLOADS.holds()
         return waited(self._start(requests, here, options))
 
     def future(

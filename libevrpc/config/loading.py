@@ -1,7 +1,8 @@
 """Find the values of settings: in arguments, environment variables and ini files.
 
 An argument wins over the environment (`LIBEVRPC_SERVER_THREADS`), that over the ini file
-(`[server]`, `threads = 4`), and that over the default. Sizes in bytes may be written `64 MiB`.
+(`[server]`, `threads = 4`), and that over the default of the edition. Sizes in bytes may be written
+`64 MiB`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast, get_type_hints
 
 from libevrpc import compat
-from libevrpc.config.inifile import nearest, plain_value, read_ini, unquoted
+from libevrpc.config.inifile import IniFile, nearest, plain_value, read_ini, unquoted
 from libevrpc.config.patterns import ACCESS_SETTINGS
 from libevrpc.config.rules import KIB, MIB, MisfitError, require
 from libevrpc.config.settings import KINDS, Settings, rules_of
@@ -32,6 +33,14 @@ PREFIX = "LIBEVRPC_"
 """Start of the names of all environment variables; section and setting follow."""
 TEST_PREFIX = f"{PREFIX}TEST_"
 """Start of the variables that only the project's tests read."""
+EDITION_VARIABLE = f"{PREFIX}EDITION"
+"""Sets `edition` for servers and clients alike. The variable of a section wins over it."""
+CONFIG_VARIABLE = f"{PREFIX}CONFIG"
+"""Names the ini file of everything that is given none."""
+NO_CONFIG = os.devnull
+"""As `config`, this reads no file, not even that of `CONFIG_VARIABLE`."""
+INTERNAL: Mapping[str, Any] = {"config": NO_CONFIG, "edition": compat.DEFAULT_EDITION}
+"""Arguments for the library's own servers and clients, which a program's choices must not alter."""
 RULES_BY_METHOD = (*ACCESS_SETTINGS, "concurrency_max")
 WARNINGS_MAX = 100
 """Most unknown variables that one process logs, and most files that it checks for a section."""
@@ -55,8 +64,9 @@ def load_settings(
 
     Args:
         kind: the class of the settings, such as `ServerSettings`.
-        config: the path of an ini file. Its other sections are checked but not used. A file that
-            has only other sections is logged once, as a warning.
+        config: the path of an ini file; by default that in the variable `LIBEVRPC_CONFIG`, if any.
+            Its other sections are checked but not used. If you pass a file that has only other
+            sections, that is logged once, as a warning.
         arguments: values by name. None means "not given". A list may be a comma-separated string.
         environ: environment variables; by default those of this process. Variables that name no
             setting are logged once, as warnings, and otherwise ignored.
@@ -64,11 +74,11 @@ def load_settings(
     Raises:
         ConfigError: a value is invalid. The message says where it was set and what is expected.
     """
-    compat.like_0_1()  # a wrong value must stop the start, not a later call
-    in_file, places = _from_ini(kind, config) if config is not None else ({}, {})
+    compat.kept_releases()  # a wrong value must stop the start, not a later call
     environ = os.environ if environ is None else environ
     # Some programs make a client for each call, and each look-up in `os.environ` is slow.
     environ = {name: environ[name] for name in environ if name.upper().startswith(PREFIX)}
+    in_file, places = _from_file(kind, config, environ)
     warn_of_unknown_variables(environ, {name: rules_of(each) for name, each in KINDS.items()})
     given = _from_environ(kind, environ) | _from_arguments(kind, arguments or {})
     places = {name: place for name, place in places.items() if name not in given}
@@ -82,7 +92,18 @@ def load_settings(
 
 @lru_cache(_SETTINGS_KEPT_MAX)
 def _made(kind: type[Settings], values: Pairs, places: Pairs) -> Settings:
-    return kind(**dict(values)).note_origins(dict(values), dict(places))
+    given = dict(values)
+    return kind(**_edition_defaults(kind, given) | given).note_origins(given, dict(places))
+
+
+def _edition_defaults(kind: type[Settings], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that the given edition turns on, where they apply."""
+    edition = given.get("edition", compat.DEFAULT_EDITION)
+    switches = compat.SWITCHES.get(kind.SECTION, {})
+    defaults = {name: True for name, rule in switches.items() if rule.holds(edition)}
+    if not given.get("registry", "").strip():
+        defaults.pop("ready_needs_registry", None)
+    return defaults
 
 
 def parse_value(kind: type[Settings], name: str, text: str) -> object:
@@ -165,9 +186,35 @@ def _move_command(old: str, new: str) -> str:
     return f"{make}mv -T {source} {goal}"
 
 
-def _from_ini(kind: type[Settings], path: str | Path) -> tuple[dict[str, object], dict[str, str]]:
+def _from_file(
+    kind: type[Settings], config: str | Path | None, environ: Mapping[str, str]
+) -> tuple[dict[str, object], dict[str, str]]:
+    """Return what `_from_ini` finds in the file `config`, or else in that of the environment."""
+    if config == NO_CONFIG:
+        return {}, {}
+    if config is not None:
+        ini = read_ini(config)
+        found = _from_ini(kind, ini)
+        _warn_of_missing_section(str(ini.path), kind.SECTION, ini.sections)
+        return found
+    if not (path := config_in(environ)):
+        return {}, {}
+    try:  # This file is for all parts of a program, so it need not have a section for each.
+        return _from_ini(kind, read_ini(path))
+    except ConfigError as exc:
+        raise ConfigError(f"environment variable {CONFIG_VARIABLE}: {exc}") from exc
+
+
+def config_in(environ: Mapping[str, str]) -> str:
+    """Return the path of the ini file that the environment names, or an empty text."""
+    path = environ.get(CONFIG_VARIABLE, "").strip()
+    with contextlib.suppress(ValueError):
+        path = unquoted(path)  # Docker's --env-file keeps quotes
+    return os.path.expanduser(path)
+
+
+def _from_ini(kind: type[Settings], ini: IniFile) -> tuple[dict[str, object], dict[str, str]]:
     """Return the values of `kind` in a file, and ``file:line`` of each."""
-    ini = read_ini(path)
     ini.require_known({section: rules_of(each) for section, each in KINDS.items()})
     found: dict[str, dict[str, object]] = {}
     for section, values in ini.sections.items():
@@ -177,7 +224,6 @@ def _from_ini(kind: type[Settings], path: str | Path) -> tuple[dict[str, object]
                 parsed[key] = parse_value(KINDS[section], key, value.text)
             except ConfigError as exc:
                 raise ConfigError(f"{ini.path}:{value.line}: {exc}") from exc
-    _warn_of_missing_section(str(ini.path), kind.SECTION, ini.sections)
     own = ini.sections.get(kind.SECTION, {})
     places = {key: f"{ini.path}:{value.line}" for key, value in own.items()}
     return found.get(kind.SECTION, {}), places
@@ -224,6 +270,9 @@ def _from_environ(kind: type[Settings], environ: Mapping[str, str]) -> dict[str,
     found: dict[str, object] = {}
     for name in rules_of(kind) if environ else ():
         variable = f"{PREFIX}{kind.SECTION}_{name}".upper()
+        if name == "edition" and variable not in environ:
+            # An empty value means "not set" here, as in the other variables of a whole program.
+            variable = EDITION_VARIABLE if environ.get(EDITION_VARIABLE, "").strip(" \"'") else ""
         if variable in environ:
             try:
                 found[name] = parse_value(kind, name, environ[variable])
@@ -352,6 +401,7 @@ _PLATFORM = re.compile(
 )
 """Variables that Kubernetes sets for a service called libevrpc-server or the like."""
 _NOT_FOR_SETTINGS = TEST_PREFIX, f"{PREFIX}PURE", f"{PREFIX}RUN_VERBOSE"
+_OF_WHOLE_PROGRAM = compat.VARIABLE, EDITION_VARIABLE, CONFIG_VARIABLE
 _warned: set[str] = set()
 """Unknown variables that this process has logged."""
 
@@ -372,7 +422,7 @@ def warn_of_unknown_variables(
         upper = variable.upper()
         if not upper.startswith(PREFIX) or variable.startswith(_NOT_FOR_SETTINGS):
             continue
-        if variable == compat.VARIABLE or _PLATFORM.search(upper):
+        if variable in _OF_WHOLE_PROGRAM or _PLATFORM.search(upper):
             continue
         section, _, name = variable.removeprefix(PREFIX).partition("_")
         if variable == upper and name.lower() in known.get(section.lower(), ()):
@@ -388,7 +438,8 @@ def _suggestion(words: str, known: Mapping[str, Collection[str]]) -> str:
     own, _, rest = words.partition("_")
     if own.lower() not in known:
         own, rest = "", words
-    scores = {}
+    whole = {each: each.removeprefix(PREFIX) for each in _OF_WHOLE_PROGRAM}
+    scores = {each: similarity(words[:_COMPARED_CHARS_MAX], name) for each, name in whole.items()}
     for section, names in known.items():
         for name in names:
             score = similarity(rest[:_COMPARED_CHARS_MAX], name.upper())

@@ -6,6 +6,7 @@ import dataclasses
 from dataclasses import dataclass
 from typing import Any
 
+from libevrpc.compat import DEFAULT_EDITION, EDITIONS
 from libevrpc.errors import ConfigError
 
 KIB = 1024
@@ -90,6 +91,15 @@ def decoded_bytes() -> Any:
     """Declare the setting `decoded_bytes_max` of servers and clients."""
     about = "maximum memory that the values of one received message of a typed service may take"
     return setting(400 * MIB, about, MIB)
+
+
+def edition() -> Any:
+    """Declare the setting `edition` of servers and clients."""
+    about = (
+        "set of rules and defaults. A new program should use the newest. The variable"
+        " LIBEVRPC_EDITION sets it for all servers and clients of a program"
+    )
+    return setting(DEFAULT_EDITION, about, choices=EDITIONS)
 
 
 def stream_buffer() -> Any:

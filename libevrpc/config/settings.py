@@ -281,14 +281,17 @@ class ServerSettings(Settings):
     asyncio_reads: bool = rules.setting(
         False,
         "let the asyncio loop of async handlers read the connections while it is busy with calls,"
-        " which saves CPU time. A blocked asyncio loop then delays other calls by up to 20 ms",
+        " which saves CPU time. A blocked asyncio loop then delays other calls by up to 20 ms."
+        " Edition 0.4 turns it on",
     )
     ready_needs_registry: bool = rules.setting(
         False,
         "fail readiness probes until each registry has confirmed the server's first registration."
-        " Later outages of a registry do not affect the probes",
+        " Later outages of a registry do not affect the probes. Edition 0.4 turns it on if there"
+        " is a registry",
     )
     decoded_bytes_max: int = rules.decoded_bytes()
+    edition: str = rules.edition()
 
     def check_together(self) -> None:
         """See `Settings.check_together`. Not for users."""
@@ -469,7 +472,8 @@ class ClientSettings(Settings):
     eager_requests: bool = rules.setting(
         False,
         "send requests over PRPC as early as gRPC does. Later calls then pass the long request of a"
-        " future or an awaited call, and a stream takes messages before the server has accepted it",
+        " future or an awaited call, and a stream takes messages before the server has accepted it."
+        " Edition 0.4 turns it on",
     )
     spread_processes: bool = rules.setting(
         False,
@@ -477,6 +481,7 @@ class ClientSettings(Settings):
         " (PRPC only). Otherwise, the shared port of a server leads to one process",
     )
     decoded_bytes_max: int = rules.decoded_bytes()
+    edition: str = rules.edition()
 
     def check_together(self) -> None:
         """See `Settings.check_together`. Not for users."""

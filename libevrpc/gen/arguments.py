@@ -111,11 +111,13 @@ class ServerArguments(TypedDict, total=False):
     connection_age_grace_s: float | None
     """Time after `connection_age_max_s` at which a connection is closed, even with calls in flight. 0 means no limit."""
     asyncio_reads: bool | None
-    """Let the asyncio loop of async handlers read the connections while it is busy with calls, which saves CPU time. A blocked asyncio loop then delays other calls by up to 20 ms."""
+    """Let the asyncio loop of async handlers read the connections while it is busy with calls, which saves CPU time. A blocked asyncio loop then delays other calls by up to 20 ms. Edition 0.4 turns it on."""
     ready_needs_registry: bool | None
-    """Fail readiness probes until each registry has confirmed the server's first registration. Later outages of a registry do not affect the probes."""
+    """Fail readiness probes until each registry has confirmed the server's first registration. Later outages of a registry do not affect the probes. Edition 0.4 turns it on if there is a registry."""
     decoded_bytes_max: int | None
     """Maximum memory that the values of one received message of a typed service may take."""
+    edition: str | None
+    """Set of rules and defaults. A new program should use the newest. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
 
 
 class ClientArguments(TypedDict, total=False):
@@ -196,8 +198,10 @@ class ClientArguments(TypedDict, total=False):
     even_keys: bool | None
     """Spread the keys of calls evenly by weight where no center assigns them. It sends most keys to other servers, so all clients of a service need the same value."""
     eager_requests: bool | None
-    """Send requests over PRPC as early as gRPC does. Later calls then pass the long request of a future or an awaited call, and a stream takes messages before the server has accepted it."""
+    """Send requests over PRPC as early as gRPC does. Later calls then pass the long request of a future or an awaited call, and a stream takes messages before the server has accepted it. Edition 0.4 turns it on."""
     spread_processes: bool | None
     """Ask each listed server for its processes, and spread the calls over their own ports (PRPC only). Otherwise, the shared port of a server leads to one process."""
     decoded_bytes_max: int | None
     """Maximum memory that the values of one received message of a typed service may take."""
+    edition: str | None
+    """Set of rules and defaults. A new program should use the newest. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""

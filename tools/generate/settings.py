@@ -1,4 +1,4 @@
-"""Write config/*.ini and the tables of docs/reference/configuration.md from the settings.
+"""Write config/*.ini and the manual's tables of settings and editions from their sources.
 
 python tools/generate/settings.py           write the files
 python tools/generate/settings.py --check   exit 1 where a file differs
@@ -15,6 +15,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
+from libevrpc import compat
 from libevrpc.config.loading import RULES_BY_METHOD
 from libevrpc.config.rules import CENTER_SPAN_MAX_S, FRAME_BYTES_MAX, KIB, MIB, SPAN_MAX_S, Rule
 from libevrpc.config.settings import KINDS
@@ -25,11 +26,11 @@ PAGE = ROOT / "docs/reference/configuration.md"
 TOPICS = ROOT / "tools/generate/setting_topics.toml"
 TABLE = re.compile(r"(<!-- settings of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A part of the page that is generated."""
+EDITIONS_PAGE = ROOT / "docs/reference/editions.md"
+RULES = re.compile(r"(<!-- rules of ([0-9.]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 UNITS = {"_s": "seconds", "_bytes": "bytes", "_bytes_max": "bytes", "_percent": "percent"}
 SPANS = {SPAN_MAX_S: "a week", CENTER_SPAN_MAX_S: "an hour"}
 WIDTH = 98
-COMMENTED_OUT = ("keep_freed_bytes", "half_request_timeout_s", "handshake_timeout_s")
-"""Setting one of these has an effect even with its default. Copying a file must not cause that."""
 NAMED = {
     "server": "listen threads workers client_timeout_s registry advertise processes",
     "client": "wire balancer timeout_s",
@@ -104,14 +105,15 @@ def entry_of(setting: dataclasses.Field[object]) -> Iterator[str]:
     )
     if values := values_text(setting.name, rule):
         yield f"# {values}"
-    line = f"{setting.name} = {value_text(setting.name, setting.default)}".rstrip()
-    yield f"# {line}" if setting.name in COMMENTED_OUT else line
+    # A value that is given wins over the defaults of an edition and of a grpcio server or channel,
+    # even if it is the usual default. Copying a file must not cause that.
+    yield f"#{setting.name} = {value_text(setting.name, setting.default)}".rstrip()
 
 
 def lines_of(section: str) -> Iterator[str]:
     """Yield the lines of one ini file."""
-    yield f"# Every setting of [{section}], with its default. Arguments and environment variables"
-    yield f"# (LIBEVRPC_{section.upper()}_...) take precedence over this file."
+    yield f"# Every setting of [{section}], with its default. Remove the # to give a value."
+    yield f"# Arguments and variables (LIBEVRPC_{section.upper()}_...) win over this file."
     yield "# A comment may follow a value; ~ at the beginning of a path is the home folder. Put a"
     yield "# value that contains ` #` or ` ;` in quotes."
     yield ""
@@ -139,6 +141,21 @@ def tables_of(section: str) -> str:
     for topic, settings in topics_of(section).items():
         lines += ["", f"### {topic}", "", "| Setting | Description |", "| --- | --- |"]
         lines += map(row_of, settings)
+    return "\n".join(lines) + "\n\n"
+
+
+def rules_table(version: str) -> str:
+    """Return the table of an edition's rules, or of those that only a release has."""
+    rows = [each.value for each in compat.Rule]
+    rows = [each for each in rows if (each.edition or each.release) == version]
+    is_edition = version in compat.EDITIONS
+    holds = f"In edition {version}" if is_edition else "With the variable"
+    advice = "To adopt it" if version > compat.DEFAULT_EDITION else "To do without it"
+    lines = ["", f"| Case | Set it for | {holds} | By default | {advice} |", "| --- " * 5 + "|"]
+    for row in rows:
+        case = f"**Silent.** {row.case}" if row.is_silent else row.case
+        rule = f"{row.rule} (also with the variable)" if is_edition and row.release else row.rule
+        lines.append(f"| {case} | {row.side} | {rule} | {row.otherwise} | {row.advice} |")
     return "\n".join(lines) + "\n\n"
 
 
@@ -170,6 +187,8 @@ def wanted_files() -> Iterator[tuple[Path, str]]:
         yield CONFIG / f"{section}.ini", "\n".join(lines_of(section)) + "\n"
     yield ROOT / "libevrpc/gen/arguments.py", arguments_module()
     yield PAGE, TABLE.sub(lambda part: part[1] + tables_of(part[2]) + part[3], PAGE.read_text())
+    editions = EDITIONS_PAGE.read_text()
+    yield EDITIONS_PAGE, RULES.sub(lambda part: part[1] + rules_table(part[2]) + part[3], editions)
 
 
 def main() -> int:

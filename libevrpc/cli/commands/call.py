@@ -17,7 +17,7 @@ from typing import Any
 from google.protobuf import json_format
 from google.protobuf.descriptor import MethodDescriptor
 
-from libevrpc import CallFuture, ClientController, RpcClient, StreamCall, StubMethod, compat
+from libevrpc import CallFuture, ClientController, RpcClient, StreamCall, StubMethod
 from libevrpc.cli.arguments import add_method_arguments, open_client
 from libevrpc.cli.descriptions import (
     compiled_service,
@@ -34,6 +34,7 @@ from libevrpc.client import outgoing
 from libevrpc.client.method import MethodSpec, split_method
 from libevrpc.client.options import CallOptions
 from libevrpc.client.streaming import Exchange
+from libevrpc.compat import Rule
 from libevrpc.config.textfile import decode_text, read_text
 from libevrpc.encoding.objects import BASE64_KEY
 from libevrpc.encoding.protobufs import (
@@ -84,7 +85,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
         response = prepared.bind(client).wait(controller=controller)
     print_json(prepared.to_json(response), given.json)
     on_terminal = sys.stderr is not None and sys.stderr.isatty()
-    if on_terminal and _has_bytes(response) and not compat.like_0_1():
+    if on_terminal and _has_bytes(response) and not Rule.COMMAND_PRINTS_HEXADECIMAL.holds():
         print_line(_BYTES_NOTE, sys.stderr)
     return ExitStatus.OK
 
@@ -273,7 +274,7 @@ def _object_call(service: ServiceDescription, method: MethodDescription, data: A
             f"-d for {name}: an argument called {reserved[0]!r} cannot be given by name; write an"
             " array of all arguments"
         )
-    if method.takes_base64 and not compat.like_0_1():
+    if method.takes_base64 and not Rule.COMMAND_PRINTS_HEXADECIMAL.holds():
         named[BASE64_KEY] = True
     content_type = ContentType.JSON if service.typed else ContentType.MSGPACK
     return ObjectCall(name, positional, named, method.streams_responses, content_type)

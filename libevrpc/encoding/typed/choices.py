@@ -30,7 +30,7 @@ from math import inf
 import msgpack
 import msgspec
 
-from libevrpc import compat
+from libevrpc.compat import Rule
 from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.bytes_as_text import with_text
 from libevrpc.encoding.typed.comparison import Comparison
@@ -253,7 +253,7 @@ class ChoiceForm(UnionForm):
             return validated_anew[0]
         if misread:
             written, difference = misread[0]
-            if how.is_result or not compat.like_0_2():
+            if how.is_result or not Rule.SENDS_CHANGED_ARGUMENTS.holds("0.3"):
                 raise difference
             return written
         if refused:  # the receiver says why

@@ -26,7 +26,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from libevrpc import compat
+from libevrpc.compat import Rule
 from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.builder import form_of
 from libevrpc.encoding.typed.comparison import Comparison
@@ -303,7 +303,7 @@ class PostInitPlan:
             difference = _OF_PLAIN_CLASSES.difference(value, read, place_of(self.plan.hint))
         except Exception:  # noqa: BLE001 - the receiver refuses the value, and says why
             return
-        if difference and not compat.like_0_2():
+        if difference and not Rule.SENDS_CHANGED_ARGUMENTS.holds("0.3"):
             raise difference
 
     def lend_argument(self, value: Value) -> Frame:

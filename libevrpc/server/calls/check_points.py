@@ -15,8 +15,8 @@ from itertools import pairwise, takewhile
 from types import CodeType
 from typing import Any
 
-from libevrpc import compat
 from libevrpc.call.interception import Interceptor
+from libevrpc.compat import Rule
 
 _READS = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
 _WRITES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_SLICE", "DELETE_ATTR", "DELETE_SUBSCR"})
@@ -43,7 +43,7 @@ def _is_built_in(interceptor: Interceptor) -> bool:
 
 
 def _checked_indexes(interceptors: Sequence[Interceptor]) -> frozenset[int]:
-    if compat.like_0_2():
+    if Rule.CHECKS_REPLY_LAST.holds("0.3"):
         return frozenset()
     points = set()
     for index, code in enumerate(map(_code_of, interceptors)):

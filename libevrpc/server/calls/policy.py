@@ -8,9 +8,9 @@ import re
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from libevrpc import compat
 from libevrpc.call.interception import Chain, Interceptor
 from libevrpc.clock import monotonic_s
+from libevrpc.compat import Rule
 from libevrpc.config.inifile import nearest
 from libevrpc.config.patterns import ANY, SIMILARITY_MIN, patterns_of, read_rules
 from libevrpc.config.settings import ServerSettings
@@ -107,7 +107,8 @@ class CallPolicy:
                 patterns = patterns_of(entry.service, entry.method)
                 wider = next(filter(self._allow.__contains__, patterns), None)
                 if wider in patterns[2:] and not entry.internal and _is_near(pattern, entry, wider):
-                    if compat.like_0_1() and _is_of_other_package(pattern, entry):
+                    is_tolerant = Rule.TOLERATES_RULES_OF_OTHER_PACKAGES.holds()
+                    if is_tolerant and _is_of_other_package(pattern, entry):
                         continue
                     raise ConfigError(
                         f"allow: {pattern} matches nothing here, and {entry.label} is left to the"

@@ -16,8 +16,8 @@ from typing import Any
 
 from google.protobuf.descriptor import MethodDescriptor
 
-from libevrpc import compat
 from libevrpc.call.hooks import hook_kind
+from libevrpc.compat import Rule
 from libevrpc.config.inifile import nearest
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import UsageError, with_article
@@ -53,7 +53,7 @@ def protobuf_handler(method: MethodDescriptor, implementation: object) -> Functi
     exact, other = (_callable_named(implementation, name) for name in names)
     if names[1] in service.methods_by_name:  # it serves another method
         other = None
-    if other and compat.like_0_1():
+    if other and Rule.PREFERS_SNAKE_CASE_HANDLERS.holds():
         return other
     if exact and other and (depth := _depth(implementation, names[0])):
         nearer = _depth(implementation, names[1]) < depth
@@ -254,7 +254,7 @@ def public_methods(target: object, service: str, more: object) -> dict[str, Func
             f"{with_article(kind.__name__)} has no methods of yours: serve an object of a class"
         )
     names, skipped = [], []
-    with_stored = more is None and compat.like_0_1()
+    with_stored = more is None and Rule.SERVES_STORED_METHODS.holds()
     for name in sorted(dir(target)):
         if name.startswith("_") or hook_kind(target, name):
             continue

@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, EncodeError
 
-from libevrpc import compat
 from libevrpc.call.interception import is_async, is_generator
 from libevrpc.call.scope import confined_to_thread
 from libevrpc.call.service import services_in
+from libevrpc.compat import Rule
 from libevrpc.config.inifile import nearest
 from libevrpc.config.spelling import closest
 from libevrpc.encoding.hints import (
@@ -95,7 +95,7 @@ def service_entries(
             MethodEntry(
                 descriptor.full_name,
                 method.name,
-                confined_to_thread(called) if compat.like_0_1() else called,
+                _with_scope(called),
                 takes_controller=takes_controller,
                 inline=method.name in names or is_inline(handler),
                 decode=_protobuf_decoder(method, json),
@@ -242,7 +242,7 @@ def _plain_service(
             MethodEntry(
                 name,
                 attribute,
-                confined_to_thread(handler) if compat.like_0_1() else handler,
+                _with_scope(handler),
                 takes_controller=takes_controller,
                 inline=attribute in names or is_inline(function),
                 decode=_arguments_decoder(shape),
@@ -375,8 +375,14 @@ def _shape_of(function: Callable[..., Any]) -> ObjectShape:
         ) from None
     takes = names if len(names) == len(parameters) else (*names, "*")
     hinted = [(each, hint_or(function, each.name, None)) for each in parameters]
-    byte_arguments = None if is_record(argument) or compat.like_0_1() else ByteArguments(hinted)
+    takes_base64 = not (is_record(argument) or Rule.BYTES_PARAMETERS_TAKE_TEXT.holds())
+    byte_arguments = ByteArguments(hinted) if takes_base64 else None
     return ObjectShape(takes, single, argument, hint_or(function, "return", None), byte_arguments)
+
+
+def _with_scope(handler: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the handler, wrapped if other threads must not inherit the scope of its calls."""
+    return confined_to_thread(handler) if Rule.CONFINES_SCOPE_TO_THREAD.holds() else handler
 
 
 def _result_encoder(function: Callable[..., Any]) -> Callable[[Any, int], bytes]:

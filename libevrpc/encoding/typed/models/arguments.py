@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from libevrpc import compat
+from libevrpc.compat import Rule
 from libevrpc.encoding.typed.contents import holds
 from libevrpc.encoding.typed.models.dumping import NOT_DUMPED, dumped
 from libevrpc.encoding.typed.models.fields import Attempt, FieldWriter, needs_own_writing
@@ -122,7 +122,7 @@ class _Search:
             return self._validated_anew[1]
         if self._validated_anew:
             return self._validated_anew[0]
-        if self._changed_or_refused and compat.like_0_2():
+        if self._changed_or_refused and Rule.SENDS_CHANGED_ARGUMENTS.holds("0.3"):
             return self._changed_or_refused[0]
         if len(self._changes) > 1:
             raise self._changes[1]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import lru_cache
 
-from libevrpc import compat
+from libevrpc.compat import Rule
 from libevrpc.encoding.typed.contents import COLLECTIONS, held, objects_in
 from libevrpc.encoding.typed.models.schemas import dump_scalar, schema_of
 from libevrpc.encoding.typed.other_types import Plain, Value, is_model
@@ -27,7 +27,7 @@ from libevrpc.encoding.typed.records import (
 
 def sends_subclasses(declared: Record) -> bool:
     """Return True if a subclass's fields are sent as extra fields, as 0.2.0 sent them."""
-    return declared.config.get("extra") == "allow" and compat.like_0_2()
+    return declared.config.get("extra") == "allow" and Rule.SENDS_FIELDS_OF_SUBCLASSES.holds("0.3")
 
 
 def needs_narrowing(kind: type, declared: Record) -> bool:
