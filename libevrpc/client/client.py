@@ -88,7 +88,7 @@ class ClientProfile:
         silence_s_max: see `ConnectionOptions`.
         make_ssl_context: returns the TLS context of the channel's credentials, for a protocol.
         like_grpcio: calls need no deadline, and fail instead of waiting long for a server.
-        proxy_of: see `DialOptions`.
+        proxy_of, both_loopbacks: see `DialOptions`.
     """
 
     settings_class: type[ClientSettings] = ClientSettings
@@ -97,6 +97,7 @@ class ClientProfile:
     make_ssl_context: Callable[[str], ssl.SSLContext] | None = None
     like_grpcio: bool = False
     proxy_of: ProxyOf | None = None
+    both_loopbacks: bool = False
 
 
 class Route(NamedTuple):
@@ -430,6 +431,7 @@ class ClientBase:
             settings.connect_timeout_s,
             secure=self._secure,
             proxy_of=self.client_profile.proxy_of,
+            both_loopbacks=self.client_profile.both_loopbacks,
         )
         connections = self.client_protocol.connections
         return lambda endpoint: Channel(endpoint, loop, options, times, factory=connections)

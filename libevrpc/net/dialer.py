@@ -16,6 +16,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from libevrpc.clock import monotonic_s
@@ -23,7 +24,7 @@ from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.proxy import HttpProxy
-from libevrpc.net.resolver import Address, numeric_address, resolve
+from libevrpc.net.resolver import Address, numeric_address, resolve, with_loopbacks
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import tune_socket
 from libevrpc.system import system
@@ -48,6 +49,7 @@ class DialOptions:
         secure: makes a TLS handshake within a further `connect_s`; returns the socket to use.
         proxy_of: returns the HTTP proxy of an endpoint, if it has one. Its tunnel may take a
             further `connect_s`. Only `dial` uses it.
+        both_loopbacks: `localhost` has both loopback addresses; see `with_loopbacks`.
     """
 
     resolve_s: float
@@ -55,6 +57,7 @@ class DialOptions:
     both_s: float = math.inf
     secure: Secure | None = None
     proxy_of: ProxyOf | None = None
+    both_loopbacks: bool = False
 
 
 def dial(endpoint: Endpoint, times: DialOptions) -> socket.socket:
@@ -83,8 +86,9 @@ def _reach_through(proxy: HttpProxy, endpoint: Endpoint, times: DialOptions) -> 
 def _reach(endpoint: Endpoint, times: DialOptions) -> socket.socket:
     """Return a socket to the first address of an endpoint that accepts it."""
     by_s = monotonic_s() + times.both_s
+    look_up = partial(resolve, endpoint, min(times.resolve_s, times.both_s))
     try:
-        addresses = resolve(endpoint, min(times.resolve_s, times.both_s))
+        addresses = with_loopbacks(endpoint, look_up) if times.both_loopbacks else look_up()
     except OSError as exc:
         text = f"cannot resolve: {exc.strerror or exc}"
         raise OSError(Errno.FAILED_SOCKET, text) from None

@@ -7,6 +7,7 @@ thread with other work calls it, and a thread that needs the answer waits for a 
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import socket
 import threading
@@ -17,6 +18,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.net.addresses import Endpoint
 from libevrpc.system import system
 
+LOCALHOST = "localhost"
 ADDRESSES_MAX = 16
 """Most addresses that are used of a name which stands for one host."""
 NO_UNIX_SOCKETS = "Python has no Unix sockets on this system; use 127.0.0.1:PORT"
@@ -38,6 +40,29 @@ def _in_child() -> None:
 
 
 system.after_fork(_in_child)
+
+
+def loopbacks(port: int) -> list[Address]:
+    """Return both loopback addresses, or only that of IPv4 if the machine lacks the other."""
+    found: list[Address] = [(socket.AF_INET, ("127.0.0.1", port))]
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET6) as sock:
+        sock.bind(("::1", 0))
+        found.append((socket.AF_INET6, ("::1", port, 0, 0)))
+    return found
+
+
+def with_loopbacks(endpoint: Endpoint, look_up: Callable[[], Sequence[Address]]) -> list[Address]:
+    """Return what `look_up` finds for an endpoint; for `localhost`, followed by `loopbacks`.
+
+    grpcio's resolver gives both whatever the hosts file says (`ares_addrinfo_localhost` of c-ares,
+    after RFC 6761, 6.3). Many containers list only 127.0.0.1 there.
+    """
+    if endpoint.host != LOCALHOST:
+        return list(look_up())
+    found: Sequence[Address] = ()
+    with contextlib.suppress(OSError):
+        found = look_up()
+    return list(dict.fromkeys((*found, *loopbacks(endpoint.port))))
 
 
 def ask_system(host: str, port: int, family: int) -> list[Address]:

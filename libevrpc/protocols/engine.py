@@ -274,6 +274,10 @@ class MissingMethod:
         return (NoServiceError if unknown else RpcError).from_errno(self.errno, self.text)
 
 
+NOT_FOUND = "Method not found!"
+"""All that grpcio says of a method that it does not serve (`_handle_call` in its `_server.py`)."""
+
+
 class NoServiceError(RpcError):
     """The server's own refusal of a service that it lacks; no handler has run."""
 

@@ -11,7 +11,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, UsageError
 from libevrpc.observe.metrics import Histogram
 from libevrpc.observe.throttle import Throttle
-from libevrpc.protocols.engine import ANY_METHOD, MissingMethod, ObjectShape
+from libevrpc.protocols.engine import ANY_METHOD, NOT_FOUND, MissingMethod, ObjectShape
 from libevrpc.protocols.events import BOTH_STREAMS, UNARY, Streams
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.services.handler_times import HandlerTimes, MethodStatistics
@@ -164,6 +164,7 @@ class MethodTable:
 
     Attributes:
         by_name: the methods by full service name and method name.
+        names_others: the error for a missing method lists those that are served.
     """
 
     by_name: dict[tuple[str, str], MethodEntry] = field(default_factory=dict)
@@ -171,6 +172,7 @@ class MethodTable:
     _short: dict[str, str | None] = field(default_factory=dict)
     _withdrawn: dict[str, float] = field(default_factory=dict)  # see `without`
     _shadowed: frozenset[str] = frozenset()  # see `without`
+    names_others: bool = True
 
     def find(
         self, service: str, method: str, streams: Streams | None = FALLBACK_STREAMS
@@ -196,6 +198,8 @@ class MethodTable:
                     return MissingMethod(
                         Errno.STOPPING, f"service {service!r} has left this server"
                     )
+                if not self.names_others:
+                    return MissingMethod(Errno.NO_METHOD, NOT_FOUND)
                 errno = Errno.NO_METHOD if "." in service else Errno.NO_SERVICE
                 whole = f"{service}.{method}"
                 if whole in self._services:
@@ -208,6 +212,8 @@ class MethodTable:
                 )
             full = resolved
         entry = self.by_name.get((full, method))
+        if entry is None and not self.names_others:
+            return MissingMethod(Errno.NO_METHOD, NOT_FOUND, service_known=True)
         if entry is None:
             text = f"service {full!r} has no method {method!r}; it has {self._methods_of(full)}"
             return MissingMethod(Errno.NO_METHOD, text, service_known=True)
@@ -264,6 +270,7 @@ class MethodTable:
             short,
             self._withdrawn,
             self._shadowed,
+            self.names_others,
         )
 
     def without(self, service: str, redirect_s: float = 0.0) -> MethodTable:
@@ -278,4 +285,5 @@ class MethodTable:
         kept = (entry for entry in self.by_name.values() if entry.service != service)
         # The calls of a removed `Orders` must not reach `admin.Orders` by its short name.
         shadowed = self._shadowed | ({service} if self._short.get(service, "") is None else set())
-        return MethodTable(_withdrawn=withdrawn, _shadowed=shadowed).with_entries(kept)
+        rest = MethodTable(_withdrawn=withdrawn, _shadowed=shadowed, names_others=self.names_others)
+        return rest.with_entries(kept)
