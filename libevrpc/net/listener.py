@@ -15,7 +15,7 @@ from typing import Any
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint, format_address, is_host_name
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.net.resolver import NO_UNIX_SOCKETS
+from libevrpc.net.resolver import NO_UNIX_SOCKETS, Address, with_loopbacks
 from libevrpc.net.transport import tune_socket
 from libevrpc.system import system
 from libevrpc.system.polling import READ
@@ -44,12 +44,17 @@ Prepare = Callable[[socket.socket, Endpoint], object]
 
 
 def bind_endpoints(
-    endpoints: Sequence[Endpoint], prepare: Prepare, *, reuse_port: bool = False
+    endpoints: Sequence[Endpoint],
+    prepare: Prepare,
+    *,
+    reuse_port: bool = False,
+    both_loopbacks: bool = False,
 ) -> list[tuple[socket.socket, Endpoint]]:
     """Return listening sockets, in the order of their endpoints: one for each address of a name.
 
     With port 0 all addresses of a name get the same free port. `[::]` takes IPv4 too, unless
     another socket has the port there. With `reuse_port`, other sockets may share the ports.
+    With `both_loopbacks`, `localhost` has both loopback addresses; see `with_loopbacks`.
 
     Raises:
         ConfigError: an address cannot be listened on; the text has the reason. Exceptions of
@@ -66,7 +71,8 @@ def bind_endpoints(
                 bound[position] = [_bind_unix(endpoint, prepare)]
             else:
                 ours = any(endpoints[each].port == endpoint.port for each in bound)
-                bound[position] = _bind_host(endpoint, prepare, ours=ours, reuse=reuse_port)
+                hosts = _addresses_of(endpoint, both_loopbacks)
+                bound[position] = _bind_host(endpoint, hosts, prepare, ours=ours, reuse=reuse_port)
     except BaseException:
         for position, sockets in bound.items():
             for sock in sockets:
@@ -80,18 +86,26 @@ def _breadth(endpoint: Endpoint) -> int:
     return 2 if endpoint.host == "::" else int(is_host_name(endpoint.host))
 
 
-def _bind_host(
-    endpoint: Endpoint, prepare: Prepare, *, ours: bool, reuse: bool
-) -> list[socket.socket]:
-    """Return a listening socket for each address. `ours`: this call has bound that port already."""
-    try:
+def _addresses_of(endpoint: Endpoint, both_loopbacks: bool) -> list[Address]:
+    """Return the addresses to listen on, each once; raise ConfigError if the name has none."""
+
+    def look_up() -> list[Address]:
         found = socket.getaddrinfo(
             endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
+        return list(dict.fromkeys((family, address) for family, _, _, _, address in found))
+
+    try:
+        return with_loopbacks(endpoint, look_up) if both_loopbacks else look_up()
     except socket.gaierror as exc:
         text = f"cannot listen on {endpoint.address}: {endpoint.host}: {exc.strerror}"
         raise ConfigError(text) from None
-    hosts = list(dict.fromkeys((family, address) for family, _, _, _, address in found))
+
+
+def _bind_host(
+    endpoint: Endpoint, hosts: Sequence[Address], prepare: Prepare, *, ours: bool, reuse: bool
+) -> list[socket.socket]:
+    """Return a listening socket for each address. `ours`: this call has bound that port already."""
     tries = 1 if endpoint.port else FREE_PORTS_TRIED_MAX
     while True:
         tries -= 1

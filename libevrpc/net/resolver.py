@@ -54,8 +54,8 @@ def loopbacks(port: int) -> list[Address]:
 def with_loopbacks(endpoint: Endpoint, look_up: Callable[[], Sequence[Address]]) -> list[Address]:
     """Return what `look_up` finds for an endpoint; for `localhost`, followed by `loopbacks`.
 
-    grpcio's resolver gives both whatever the hosts file says (`ares_addrinfo_localhost` of c-ares,
-    after RFC 6761, 6.3). Many containers list only 127.0.0.1 there.
+    grpcio's resolver gives both whatever the hosts file says (`file_lookup` in ares_getaddrinfo.c
+    of c-ares, after RFC 6761, 6.3). Many containers list only 127.0.0.1 there.
     """
     if endpoint.host != LOCALHOST:
         return list(look_up())

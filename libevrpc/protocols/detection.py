@@ -45,6 +45,10 @@ class AdapterContext:
         takes_any_grpc_subtype: a call of `application/grpc+NAME` with an unknown name is passed on
             as it is, since the program's own deserializer reads it.
         has_grpc_builtins: gRPC's health checks and reflection are answered without a handler.
+        takes_prpc_calls: otherwise PRPC carries only the commands of operators.
+        takes_http_calls: otherwise HTTP serves only pages.
+        has_http_builtins: HTTP answers probes, and lists the services.
+        names_methods: a refusal may name a method that the caller has not named.
     """
 
     limits: MessageLimits
@@ -66,6 +70,10 @@ class AdapterContext:
     cors_origins: frozenset[str] = frozenset()
     takes_any_grpc_subtype: bool = False
     has_grpc_builtins: bool = True
+    takes_prpc_calls: bool = True
+    takes_http_calls: bool = True
+    has_http_builtins: bool = True
+    names_methods: bool = True
 
 
 class NotAcceptingError(ProtocolError):
@@ -126,7 +134,12 @@ def detect(adapters: Sequence[ProtocolAdapter], data: bytes, first: bool) -> Pro
     names = [adapter.name for adapter in adapters if adapter.name != "prpc"]
     start = data[:PROBE_BYTES_MIN]
     expected = f"as none of PRPC, {', '.join(names)} does" if names else "not b'PRPC'"
+    lacks_prpc = len(names) == len(adapters)
+    if lacks_prpc:
+        expected = f"as none of {', '.join(names)} does"
     text = f"message begins with {start!r}, {expected}"
+    if lacks_prpc and start == b"PRPC":
+        text += "; libevrpc's own clients and commands need prpc in the setting wires"
     if "http" not in names and start in _HTTP_STARTS:
         missing = find_spec("httptools") is None
         needed = (

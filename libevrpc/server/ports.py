@@ -24,6 +24,7 @@ class Ports:
 
     Args:
         authenticates: the server requires a token or a certificate.
+        both_loopbacks: see `bind_endpoints`.
 
     Attributes:
         may_be_public: addresses that other machines can reach are allowed.
@@ -32,8 +33,11 @@ class Ports:
         ConfigError: an address is wrong, or open to other machines without protection.
     """
 
-    def __init__(self, settings: ServerSettings, authenticates: bool) -> None:
+    def __init__(
+        self, settings: ServerSettings, authenticates: bool, both_loopbacks: bool = False
+    ) -> None:
         self.settings = settings
+        self.both_loopbacks = both_loopbacks
         self.may_be_public = authenticates or settings.security == "none"
         self.endpoints = [parse_endpoint(each, listening=True) for each in settings.listen]
         for endpoint in self.endpoints:
@@ -58,7 +62,10 @@ class Ports:
 
         with self.settings.located("listen"):
             return bind_endpoints(
-                endpoints, prepare, reuse_port=self.settings.reuse_port and not own
+                endpoints,
+                prepare,
+                reuse_port=self.settings.reuse_port and not own,
+                both_loopbacks=self.both_loopbacks,
             )
 
     def open(self, adapters: Sequence[ProtocolAdapter]) -> Sockets:

@@ -53,6 +53,8 @@ class ServerThreads:
         pool: empty before `start`.
         runner: of async handlers; there is one before a call for them can come.
         tls: of new connections; it can be replaced before `start`.
+        leave_handlers: if set, a stop does not wait for cancelled handlers. If some are still on
+            workers, it calls this with a function that waits for them.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class ServerThreads:
         self._policy = policy
         self._authenticator = authenticator
         self.tls = tls
+        self.leave_handlers: Callable[[Callable[[], object]], object] | None = None
         self._runner_lock = threading.Lock()
         self._ended = False
         self._workers = WorkerPool(settings.workers, settings.queue_max)
@@ -197,8 +200,13 @@ class ServerThreads:
 
         for thread in self.pool:
             thread.stop(_JOIN_S)
-        self._workers.stop(join_s())
-        if self.runner is not None:
+        running, _ = self._workers.snapshot()
+        if self.leave_handlers is not None and running:
+            self._workers.stop(0.0)
+            self.leave_handlers(self._workers.stop)
+        else:
+            self._workers.stop(join_s())
+        if self.runner is not None and self.leave_handlers is None:
             self.runner.finish(join_s())
         after_calls()
         with self._runner_lock:

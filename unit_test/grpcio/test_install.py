@@ -1,6 +1,7 @@
 """`install` and `libevrpc run`. Each test has a process of its own, since they change `grpc`."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -73,7 +74,8 @@ def run(tmp_path):
             check=False,
         )
         assert done.returncode == status, done.stderr
-        return done.stdout.split(), done.stderr
+        # Each server of the default edition logs this line, which has its own tests.
+        return done.stdout.split(), re.sub("unlike on grpcio, .*\n", "", done.stderr)
 
     return run_program
 
@@ -363,6 +365,34 @@ def test_the_registry_comes_from_the_environment(run, tmp_path):
             LIBEVRPC_CLIENT_STATE_DIR=str(tmp_path),
         )
     assert words == ["found"]
+
+
+@pytest.mark.parametrize("before_stop", ["", "pool.shutdown(wait=False)"])
+def test_the_exit_waits_for_a_handler_that_the_stop_has_left(run, before_stop):
+    program = f"""
+        import atexit, threading, time
+        begun, stopped = threading.Event(), threading.Event()
+
+        def slow(request, context):
+            begun.set()
+            stopped.wait(20)
+            time.sleep(0.2)
+            print("handler")
+
+        server = grpc.server(pool := ThreadPoolExecutor(2), handlers(slow))
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        atexit.register(print, "exit")
+        with grpc.insecure_channel(f"127.0.0.1:{{port}}") as channel:
+            future = channel.unary_unary("/t.T/M").future(b"")
+            begun.wait(20)
+            {before_stop}
+            server.stop(None)
+        print("stop")
+        stopped.set()
+        """
+    ours, _ = run(HELPERS, program, command=(*RUN, "--edition", "0.4"))
+    assert ours == run(HELPERS, program, command=())[0] == ["stop", "handler", "exit"]
 
 
 def test_a_list_without_a_policy_stays_with_its_first_server_that_works(run):

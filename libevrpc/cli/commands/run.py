@@ -33,8 +33,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--registry", help=argparse.SUPPRESS)  # `serve` has it, so people try it
     parser.usage = "%(prog)s [-h] [-v] [--edition EDITION] COMMAND ..."
     parser.epilog = (
-        "Settings come from the environment, such as LIBEVRPC_SERVER_REGISTRY. The exit status is"
-        " that of the command."
+        "Settings come from variables, such as LIBEVRPC_SERVER_REGISTRY, and from the ini file that"
+        " LIBEVRPC_CONFIG names. The exit status is that of the command."
     )
 
 
@@ -48,7 +48,10 @@ def run(given: argparse.Namespace) -> NoReturn:
     if not words or not words[0]:
         raise UsageError("name a command, as in: libevrpc run python server.py")
     if given.registry is not None:
-        raise UsageError("settings come from the environment: set LIBEVRPC_SERVER_REGISTRY")
+        raise UsageError(
+            "settings come from the environment: set LIBEVRPC_SERVER_REGISTRY, or name an ini file"
+            " in LIBEVRPC_CONFIG"
+        )
     if os.path.basename(words[0]).startswith("python") and _ignores_variables(words[1:]):
         print("libevrpc run: with -E or -I, Python keeps grpcio", file=sys.stderr)
     folder = os.path.dirname(os.path.abspath(preload.__file__))

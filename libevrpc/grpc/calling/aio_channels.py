@@ -12,6 +12,7 @@ import grpc
 from grpc import aio
 
 from libevrpc.aio import to_thread
+from libevrpc.grpc.calling import phrases
 from libevrpc.grpc.calling.aio_calls import Call, ManyRequests, ManyResponses, OneResponse
 from libevrpc.grpc.calling.aio_interceptors import InterceptedCall
 from libevrpc.grpc.calling.calls import Arguments, ChannelBase, Method
@@ -25,8 +26,6 @@ from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STR
 
 if TYPE_CHECKING:
     from libevrpc.grpc.calling.client import ChannelArguments
-
-_CLOSED = "the channel is closed"
 
 
 def channel(
@@ -127,6 +126,7 @@ class Channel(ChannelBase, HasInterceptorLists, aio.Channel):
             self.interceptors_of(kinds[0].name).append(each)
         self._calls: WeakSet[aio.Call] = WeakSet()
         self._closing = False
+        self._closed_text = phrases.CLOSED_FOR_TASKS if client.is_installed else phrases.CLOSED
 
     def multi_callable(self, method: Method) -> object:
         """See `ChannelBase`."""
@@ -141,7 +141,7 @@ class Channel(ChannelBase, HasInterceptorLists, aio.Channel):
             grpc.aio.UsageError: the channel is closed.
         """
         if self._closing:
-            raise aio.UsageError(_CLOSED)
+            raise aio.UsageError(self._closed_text)
         streams = method.streams
         kind = _KINDS[streams]
 
@@ -175,7 +175,7 @@ class Channel(ChannelBase, HasInterceptorLists, aio.Channel):
             grpc.aio.UsageError: the channel is closed, so that its state stays.
         """
         if self.client.closed:
-            raise aio.UsageError(_CLOSED)
+            raise aio.UsageError(self._closed_text)
         while True:
             waiter = Waiter()
             self.client.watchers[waiter.wake] = None  # first, so that no change is missed

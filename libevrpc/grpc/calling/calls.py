@@ -20,6 +20,7 @@ from libevrpc.client.streaming import Exchange
 from libevrpc.clock import monotonic_s
 from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.grpc.calling import phrases
 from libevrpc.grpc.calling.client import ChannelClient, Deserializer, Serializer
 from libevrpc.grpc.calling.credentials import (
     Plugin,
@@ -103,7 +104,7 @@ class Method:
         spec, config = self._prepared or self._prepare()
         plugins: tuple[Plugin, ...] = ()
         if client.closed:
-            raise ValueError("the channel is closed")
+            raise ValueError(phrases.CLOSED_FOR_THREADS if client.is_installed else phrases.CLOSED)
         if credentials is not None or client.call_credentials is not None:
             metadata, plugins = self._authenticated(metadata, credentials)
         if timeout is None:
@@ -434,15 +435,24 @@ class CallState:
                 return "Locally cancelled by application!"
             if self.error.errno == Errno.TIMED_OUT and self.error.text.startswith(_EXPIRY):
                 return "Deadline Exceeded"
-        return self.error.text
+        return self._text_of(self.error)
+
+    def _text_of(self, error: RpcError) -> str:
+        """Return the text of an error; after `install`, with the phrase that grpcio has for it."""
+        client = self._method.client
+        if not client.is_installed:
+            return error.text
+        if error.errno == Errno.CLOSED and client.closed:  # `_close` in grpcio's `_channel.py`
+            return f"Channel closed! ({error.text})"
+        is_round_robin = client.settings.balancer == "round_robin"
+        return phrases.with_phrase(error, client.given_target, is_round_robin)
 
     def debug_text(self) -> str:
         """Return the error with its number, and the server that was called last."""
-        if self.error is None:
+        if (error := self.error) is None:
             return ""
-        if self._controller.peer:
-            return f"{self.error} peer={self._controller.peer}"
-        return str(self.error)
+        text = str(RpcError(error.code, self._text_of(error), errno=error.errno))
+        return f"{text} peer={self._controller.peer}" if self._controller.peer else text
 
     def trailers(self) -> tuple[Metadatum, ...]:
         """Return the trailing metadata."""

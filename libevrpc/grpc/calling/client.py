@@ -35,6 +35,7 @@ from libevrpc.grpc.options import RECEIVE_BYTES_MAX, Options, UnservedError, too
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import is_loopback
+from libevrpc.net.resolver import LOCALHOST
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.events import Streams
@@ -102,8 +103,6 @@ class ChannelClient(ClientBase):
             callback that it has added, and one for all changes of the state.
     """
 
-    is_installed = False
-
     def __init__(
         self,
         target: str,
@@ -111,7 +110,9 @@ class ChannelClient(ClientBase):
         read: ChannelOptions,
         compression: grpc.Compression | None,
         arguments: Mapping[str, Any],
+        is_installed: bool = False,
     ) -> None:
+        self.is_installed = is_installed
         make_ssl_context = None
         if credentials is not None and not credentials.local:
             if read.overrides_name:  # grpcio then accepts the same names as OpenSSL
@@ -129,7 +130,10 @@ class ChannelClient(ClientBase):
             # Behind a proxy, only the proxy may be able to look the name up.
             proxy_of = read.proxy
             is_proxied = proxy_of is not None and proxy_of(_named_by(target)) is not None
-            target = our_target(target, settings.get("balancer") is not None and not is_proxied)
+            balances = settings.get("balancer") is not None and not is_proxied
+            if balances and is_installed:  # The two addresses of `localhost` are one server.
+                balances = _named_by(target).host != LOCALHOST
+            target = our_target(target, balances)
             if "://" not in target:
                 settings_class = OneServerSettings
         self.client_profile = ClientProfile(
@@ -139,6 +143,7 @@ class ChannelClient(ClientBase):
             make_ssl_context,
             like_grpcio=True,
             proxy_of=read.proxy,
+            both_loopbacks=is_installed,
         )
         super().__init__(target, **settings)
         self.target = parse_target(target)

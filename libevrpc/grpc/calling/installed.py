@@ -123,7 +123,7 @@ def _client(
         is_secure = credentials is not None and not credentials.local
         read = ChannelOptions([*with_hard_limit(options), *_GRPCIO_DEFAULTS], is_secure)
         settings = {} if is_own else _settings_like_grpcio(target, read)
-        client = ChannelClient(target, credentials, read, compression, settings)
+        client = ChannelClient(target, credentials, read, compression, settings, is_installed=True)
     except UnservedError as error:
         if is_own:
             raise
@@ -131,7 +131,6 @@ def _client(
         log_left_to_grpcio(f"the channel to {shown!r}", error)
         return None
     warn_of_skipped_agents()
-    client.is_installed = True
     return client
 
 

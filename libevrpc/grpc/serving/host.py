@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -13,15 +14,19 @@ from typing import Any
 
 import grpc
 
+from libevrpc.compat import Rule
+from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.grpc.options import Options
 from libevrpc.grpc.serving.credentials import ServerCredentials
+from libevrpc.grpc.serving.exposure import Exposure
 from libevrpc.grpc.serving.methods import Handler, Methods
 from libevrpc.grpc.serving.options import beneath, translate
 from libevrpc.grpc.serving.own_health import CHECK, ready_check_of
 from libevrpc.grpc.serving.ports import AddedPorts
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
+from libevrpc.server.calls.internal import withhold_descriptions
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.connection.adapters import open_adapters
 from libevrpc.server.parts import PartFactories
@@ -66,17 +71,30 @@ class Host(RpcServer):
             raise UsageError("argument listen: use add_insecure_port or add_secure_port")
         theirs, ours = _sorted(interceptors or (), on_loop)
         calls, defaults = translate(pool, options, compression, on_loop)
+        outside = load_settings(ServerSettings, config=settings.get("config"))
+        self._asked = Exposure.asked_by(outside)  # An installed server has no arguments.
+        self._is_installed = is_installed
+        self._only_asked = is_installed and Rule.INSTALLED_SERVES_ONLY_GRPC.holds(outside.edition)
         if is_installed:
             defaults["queue_max"] = _INSTALLED_QUEUE_MAX
-            calls = replace(calls, is_installed=True)
-        self._is_installed = is_installed
-        if theirs:  # they may authenticate callers, and would not guard addresses and error texts
+            converts_json = self._asked.takes_json or not self._only_asked
+            calls = replace(calls, is_installed=True, converts_json=converts_json)
+        # grpcio's interceptors may authenticate callers, and would not guard the pages.
+        if theirs or self._only_asked:
             defaults["monitor_pages"] = False
         self._receive_bytes_max = calls.receive_bytes_max
         super().__init__(interceptors=ours, **beneath(defaults, settings))
         self.parts = parts_of(self)
         if is_installed:  # the log of a program that knows nothing of libevrpc stays as it is
             self.parts.lifecycle.log_level = logging.DEBUG
+        if self._only_asked:
+            self._withhold_descriptions()
+        leaves_handlers = is_installed and Rule.INSTALLED_STOP_LEAVES_HANDLERS.holds(
+            outside.edition
+        )
+        if leaves_handlers and self.settings.processes == 1:  # A child must outlive its handlers.
+            replaced_pool = pool if calls.pool is None else None
+            self.parts.threads.leave_handlers = partial(_wait_elsewhere, replaced_pool)
         # The handlers may authenticate callers too, so error texts are shown only on request.
         if beneath({"monitor_pages": False}, settings).get("monitor_pages") is False:
             self.parts.own_pages.shows_error_texts = False
@@ -90,12 +108,21 @@ class Host(RpcServer):
         self.started = False
         self.on_stopped: Callable[[], object] = lambda: None
 
+    def _withhold_descriptions(self) -> None:
+        """Describe the services only over the protocols that `wires` names."""
+        services = self.parts.services
+        services.methods = replace(services.methods, names_others=False)
+        if "prpc" not in self._asked.named:
+            withhold_descriptions(services.methods)
+        if "http" not in self._asked.named:
+            del self.parts.own_pages.pages.monitors["/openapi.json"]
+
     def part_factories(self) -> PartFactories:
         """Supply ports that are added one by one, and adapters with grpcio's limits."""
         return PartFactories(ports=self._make_ports, adapters=self._make_adapters)
 
     def _make_ports(self, settings: ServerSettings, authenticates: bool) -> AddedPorts:
-        self._ports = AddedPorts(settings, authenticates)
+        self._ports = AddedPorts(settings, authenticates, both_loopbacks=self._is_installed)
         return self._ports
 
     def _make_adapters(
@@ -110,6 +137,8 @@ class Host(RpcServer):
             # Clients that check health would take our answer for that of the program.
             has_grpc_builtins=not self._is_installed,
         )
+        if self._only_asked:
+            return self._asked.open_adapters(tuple(wires), context)
         return open_adapters(wires, context)
 
     def remove_service(self, name: str) -> None:
@@ -184,8 +213,16 @@ class Host(RpcServer):
             self.started = True
         if self._is_installed and (check := ready_check_of(self._handlers.known(CHECK))):
             self.parts.membership.use_ready_check(check, "the program's health service")
+        if self._is_installed and not self._only_asked and self._has_port_for_anyone():
+            self._asked.warn_of_rest(self.settings, self.parts.adapters)
         self.parts.threads.tls = self.parts.threads.tls or self._ports.tls()
         super().start()
+
+    def _has_port_for_anyone(self) -> bool:
+        """Return True if a port needs no client certificate."""
+        common = self.parts.threads.tls
+        of_ports = (common or each.tls for each in self._ports.credentials.values())
+        return any(tls is None or not tls.authenticates for tls in of_ports)
 
     def stop(self, drain_s: float | None = None) -> None:
         """See `RpcServer.stop`."""
@@ -262,6 +299,22 @@ class ServerBase:
             TypeError: the credentials do not come from `libevrpc.grpc`.
         """
         return self.rpc_host.add_port(address, server_credentials)
+
+
+def _wait_elsewhere(pool: Executor | None, wait: Callable[[], object]) -> None:
+    """Let the program's exit, and the shutdown of its pool, `wait` for the handlers of a stop.
+
+    grpcio's stop waits for the ends of the calls, and not for their handlers (`_stop_serving` in
+    its `_server.py`). Those go on in the pool, whose threads Python joins at the exit.
+    """
+    if pool is not None:
+        with contextlib.suppress(RuntimeError):  # It has been shut down.
+            pool.submit(wait)
+            return
+    try:
+        threading.Thread(target=wait, name="libevrpc-handlers", daemon=False).start()
+    except RuntimeError:  # Python 3.12 starts no thread while it exits.
+        wait()
 
 
 def _warn_of_skipped_interceptors(services: list[str]) -> None:

@@ -18,7 +18,7 @@ from typing import Any
 import grpc
 
 from libevrpc.clock import monotonic_s
-from libevrpc.config.loading import load_settings
+from libevrpc.config.loading import CONFIG_VARIABLE, load_settings
 from libevrpc.config.settings import ServerSettings, tls_mode
 from libevrpc.errors import ConfigError
 from libevrpc.grpc.installation import log_left_to_grpcio, warn_of_skipped_agents
@@ -182,13 +182,13 @@ def _leave_to_grpcio(what: str, reason: object) -> None:
     """Log that grpcio serves a server or a port.
 
     Raises:
-        ConfigError: the environment asks for a protection that grpcio would not apply.
+        ConfigError: the settings ask for a protection that grpcio would not apply.
     """
     settings = load_settings(ServerSettings)
     if settings.token_file or settings.allow or tls_mode(settings) != "off":
         raise ConfigError(
             f"only grpcio can serve {what} ({reason}), and it would ignore the tokens, TLS and"
-            " access rules of the LIBEVRPC_SERVER_* variables"
+            f" access rules of the LIBEVRPC_SERVER_* variables and the file of {CONFIG_VARIABLE}"
         )
     log_left_to_grpcio(what, reason)
 

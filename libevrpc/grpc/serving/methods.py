@@ -123,7 +123,8 @@ class Methods:
         self, name: str, handlers: dict[str, Handler]
     ) -> tuple[str, Offer | None, list[MethodEntry]]:
         descriptor = _descriptor_of(name)
-        described = {} if descriptor is None else descriptor.methods_by_name
+        converts = self._options.converts_json
+        described = descriptor.methods_by_name if descriptor is not None and converts else {}
         entries = [
             self._entry(name, key, each, described.get(key)) for key, each in handlers.items()
         ]

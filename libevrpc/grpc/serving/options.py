@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from libevrpc.config.loading import PREFIX, load_settings
+from libevrpc.config.loading import load_settings
 from libevrpc.config.rules import FRAME_BYTES_MAX, KIB, SPAN_MAX_S
 from libevrpc.config.settings import WORKERS_MAX, ServerSettings
 from libevrpc.encoding.compress import compress_type_of
@@ -48,6 +47,7 @@ class CallOptions:
         on_loop: the server is one of `grpc.aio`.
         is_installed: `install` has made the server, so it follows grpcio where programs of
             `libevrpc.grpc` may rely on a difference.
+        converts_json: a request in JSON is converted before the deserializer gets it.
     """
 
     receive_bytes_max: int
@@ -57,6 +57,7 @@ class CallOptions:
     given_pool: Executor | None
     on_loop: bool
     is_installed: bool = False
+    converts_json: bool = True
 
 
 def translate(
@@ -116,12 +117,9 @@ def _read_spans(read: OptionReader) -> dict[str, float]:
 
 def beneath(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments `given`, with those defaults that no file or variable overrides."""
-    in_file = load_settings(ServerSettings, config=given.get("config")).places()
-    return {
-        name: value
-        for name, value in defaults.items()
-        if name not in in_file and f"{PREFIX}SERVER_{name.upper()}" not in os.environ
-    } | {name: value for name, value in given.items() if value is not None}
+    outside = load_settings(ServerSettings, config=given.get("config")).given_names()
+    kept = {name: value for name, value in defaults.items() if name not in outside}
+    return kept | {name: value for name, value in given.items() if value is not None}
 
 
 def _is_plain(pool: Executor | None) -> bool:

@@ -15,6 +15,7 @@ from libevrpc.grpc.options import UnservedError
 from libevrpc.grpc.serving.credentials import ServerCredentials
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.net.listener import is_loopback, unbind
+from libevrpc.net.resolver import LOCALHOST
 from libevrpc.net.tls import AcceptedSocket, ServerTls
 from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server.ports import Ports, Sockets, bound_host
@@ -26,14 +27,20 @@ _Address = tuple[str, int]
 
 
 class AddedPorts(Ports):
-    """The ports of `add_insecure_port` and `add_secure_port`, instead of the setting `listen`."""
+    """The ports of `add_insecure_port` and `add_secure_port`, instead of the setting `listen`.
 
-    def __init__(self, settings: ServerSettings, authenticates: bool) -> None:
-        super().__init__(settings, authenticates)
+    Attributes:
+        credentials: of each address that is listened on.
+    """
+
+    def __init__(
+        self, settings: ServerSettings, authenticates: bool, both_loopbacks: bool = False
+    ) -> None:
+        super().__init__(settings, authenticates, both_loopbacks)
         self.endpoints = []
         self._authenticates = authenticates
         self._sockets: list[tuple[socket.socket, Endpoint]] = []
-        self._credentials: dict[_Address, ServerCredentials] = {}
+        self.credentials: dict[_Address, ServerCredentials] = {}
 
     def add(
         self, address: str, credentials: ServerCredentials, adapters: Sequence[ProtocolAdapter]
@@ -45,8 +52,11 @@ class AddedPorts(Ports):
         """
         endpoint = parse_endpoint(_respelled(address), listening=True)
         checks_clients = credentials.tls is not None and credentials.tls.authenticates
-        ports = Ports(self.settings, self._authenticates or checks_clients)
+        ports = Ports(self.settings, self._authenticates or checks_clients, self.both_loopbacks)
         sockets = ports.bind([endpoint], adapters)
+        port = _UNIX_PORT if endpoint.path else int(sockets[0][0].getsockname()[1])
+        if self.both_loopbacks:
+            sockets = self._prefer_named_addresses(sockets)
         try:
             for sock, _ in sockets:
                 self._check(sock, credentials)
@@ -58,11 +68,26 @@ class AddedPorts(Ports):
             self.may_be_public |= checks_clients
         self.endpoints.append(endpoint)
         self._sockets += sockets
-        self._credentials |= {_address_of(sock): credentials for sock, _ in sockets}
-        return _UNIX_PORT if endpoint.path else int(sockets[0][0].getsockname()[1])
+        self.credentials |= {_address_of(sock): credentials for sock, _ in sockets}
+        return port
+
+    def _prefer_named_addresses(self, new: Sockets) -> Sockets:
+        """Close each socket of `localhost` whose address is added by itself too; return the rest.
+
+        A program may add `[::1]` beside `localhost`, in either order.
+        """
+        both = [*self._sockets, *new]
+        named = {_address_of(sock) for sock, endpoint in both if endpoint.host != LOCALHOST}
+        for sock, endpoint in both:
+            if endpoint.host == LOCALHOST and _address_of(sock) in named:
+                if (sock, endpoint) in self._sockets:
+                    self._sockets.remove((sock, endpoint))
+                    del self.credentials[_address_of(sock)]
+                sock.close()
+        return [(sock, endpoint) for sock, endpoint in new if sock.fileno() >= 0]
 
     def _check(self, sock: socket.socket, credentials: ServerCredentials) -> None:
-        if _address_of(sock) in self._credentials:  # SO_REUSEPORT has allowed it
+        if _address_of(sock) in self.credentials:  # SO_REUSEPORT has allowed it
             raise ConfigError("this server has that port already")
         host = bound_host(sock)
         if credentials.local is grpc.LocalConnectionType.UDS and host:
@@ -82,8 +107,8 @@ class AddedPorts(Ports):
 
     def tls(self) -> ServerTls | None:
         """Return the TLS of all ports; None if none has any."""
-        secured = [each.tls for each in self._credentials.values() if each.tls is not None]
-        return _TlsByPort(self._credentials, secured[0]) if secured else None
+        secured = [each.tls for each in self.credentials.values() if each.tls is not None]
+        return _TlsByPort(self.credentials, secured[0]) if secured else None
 
 
 class _TlsByPort(ServerTls):
@@ -123,9 +148,7 @@ def require_served_port(address: str, credentials: ServerCredentials) -> None:
         return
     # grpcio listens anywhere with local credentials, and checks each connection instead.
     with contextlib.suppress(ValueError):  # a name
-        is_local = not endpoint.path and (
-            endpoint.host == "localhost" or is_loopback(endpoint.host)
-        )
+        is_local = not endpoint.path and (endpoint.host == LOCALHOST or is_loopback(endpoint.host))
         if is_local and credentials.local is grpc.LocalConnectionType.LOCAL_TCP:
             return
     raise UnservedError("its local credentials are for another kind of address")

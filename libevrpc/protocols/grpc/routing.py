@@ -10,7 +10,7 @@ from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext
-from libevrpc.protocols.engine import ANY_METHOD, Callee, MissingMethod, ServerEngine
+from libevrpc.protocols.engine import ANY_METHOD, NOT_FOUND, Callee, MissingMethod, ServerEngine
 from libevrpc.protocols.events import UNARY, Head, Rejected, Request
 from libevrpc.protocols.grpc import builtin
 from libevrpc.protocols.grpc.headers import CONTENT_TYPES, USUAL, invalid_keys, read_metadata
@@ -18,6 +18,7 @@ from libevrpc.protocols.grpc.incoming import RESPONSE_HEADS, IncomingCall, respo
 from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, grpc_timeout_ms_of
 from libevrpc.protocols.http2.hpack import Field
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
+from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 
 _NO_TOKEN = MissingMethod(Errno.UNAUTHENTICATED, "the token is not one of this server's")
 _CACHED_PATHS_MAX = 1024
@@ -108,9 +109,11 @@ def route(
         return Rejected(request, entry.error())
     if not (token_fits or entry.admits_certificates):
         return Rejected(request, _NO_TOKEN.error())
+    if not context.names_methods and entry.service == INTERNAL_SERVICE:
+        return RpcError.from_errno(Errno.NO_METHOD, NOT_FOUND)
     if exact := path_instead(path, entry, request.head.name):
         text = f"over gRPC, the path of this method is exactly {exact}"
-        return RpcError.from_errno(Errno.NO_METHOD, text)
+        return RpcError.from_errno(Errno.NO_METHOD, text if context.names_methods else NOT_FOUND)
     call.message_bytes_max = context.limits.body_bytes_max
     if context.grpc_request_bytes_max < call.message_bytes_max:
         call.message_bytes_max = context.grpc_request_bytes_max

@@ -98,10 +98,12 @@ class HttpRoutes:
         self._preflights = Preflights(context.cors_origins)
         pages = context.pages
         pages.stopping = context.stopping
+        self._start_page = start_page
+        if not context.has_http_builtins:
+            return
         pages.add("/health", self._health, public=True)
         pages.probes["/health/live"] = lambda _: HttpReply.text(200, "ok")
         pages.probes["/health/ready"] = self._health
-        self._start_page = start_page
         for path in DEBUG_PATHS:
             pages.add(path, self._services)
 
@@ -159,6 +161,8 @@ class HttpRoutes:
 
     def _call(self, head: HttpHead) -> HttpReply | HttpCall:
         """Return the call of a path `/pkg.Service/Method`, or its refusal."""
+        if not self._context.takes_http_calls:
+            return refusal(Errno.NO_SERVICE, f"no page {head.path} here")
         service, _, method = head.path[1:].rpartition("/")
         if not (head.path.startswith("/") and service and method) or "/" in service:
             text = f"no page {head.path} here; calls are POST /package.Service/Method"

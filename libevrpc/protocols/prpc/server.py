@@ -47,6 +47,7 @@ from libevrpc.protocols.prpc.extensions import (
     GOAWAY_FIELD,
     HELLO_FIELD,
     IDLE_FIELD,
+    INTERNAL_SERVICE,
     LATE_FIELD,
     LATE_IDS_MAX,
     NOTICE_ID,
@@ -71,6 +72,8 @@ _FIELD_PREFIX_BYTES = 4
 """Room for the tag and the length of a field of metadata."""
 _STREAM_META_BYTES = 64
 """Room for the ids and the type in the meta of a stream's frame."""
+_FOR_COMMANDS = frozenset((INTERNAL_SERVICE, method) for method in ("Ping", "Cancel", "Steer"))
+"""The methods that the client of `libevrpc drain` calls."""
 
 
 def prpc_adapter(context: AdapterContext) -> ProtocolAdapter:
@@ -79,7 +82,8 @@ def prpc_adapter(context: AdapterContext) -> ProtocolAdapter:
     def probe(head: bytes) -> Probe:
         return Probe.YES if head.startswith(MAGICS) else Probe.NO
 
-    return ProtocolAdapter("prpc", False, probe, partial(PrpcServer, context))
+    engine = PrpcServer if context.takes_prpc_calls else _CommandServer
+    return ProtocolAdapter("prpc", False, probe, partial(engine, context))
 
 
 def connection_refusal(first_bytes: bytes, text: str) -> bytes:
@@ -363,3 +367,20 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         self._offered.pop(stream.id, None)
         for stream_id in list(self.closing_streams)[:-CLOSING_MAX]:
             self.settle(stream_id, None)
+
+
+class _CommandServer(PrpcServer):
+    """Refuses all requests but those that the commands of operators need."""
+
+    __slots__ = ()
+
+    def __init__(self, context: AdapterContext) -> None:
+        super().__init__(context)
+        self.frames = None  # The session would cut plain requests itself, and skip `_read`.
+
+    def _read(self, request: Request) -> Request | Rejected:
+        read = super()._read(request)
+        if request.head.name in _FOR_COMMANDS:
+            return read
+        text = "this server takes only commands over PRPC: add prpc to its setting wires"
+        return Rejected(request, RpcError(StatusCode.PERMISSION_DENIED, text))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 
@@ -12,7 +12,7 @@ from libevrpc.gen import internal_pb2
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
-from libevrpc.server.services.methods import MethodEntry
+from libevrpc.server.services.methods import MethodEntry, MethodTable
 from libevrpc.server.services.offers import ObjectOffer, Offer
 from libevrpc.server.services.services import service_entries
 
@@ -127,6 +127,16 @@ def internal_entries(
     for entry in entries:
         entry.internal = True
     return entries
+
+
+def withhold_descriptions(methods: MethodTable) -> None:
+    """Let a server that has not started refuse to describe its services."""
+
+    def refuse(request: object, peer: Peer) -> NoReturn:
+        text = "this server does not describe itself: add prpc to its setting wires"
+        raise RpcError(StatusCode.PERMISSION_DENIED, text)
+
+    methods.by_name[INTERNAL_SERVICE, "Describe"].handler = refuse
 
 
 def outcome_of(

@@ -89,6 +89,14 @@ ADAPTERS: dict[str, AdapterEntry] = {
 """The protocols beside PRPC by name, in the order in which a message is offered to them."""
 
 
+def named_wires(names: Iterable[str]) -> frozenset[str]:
+    """Return the protocols that the setting `wires` names, with those that `ALL` stands for."""
+    named = frozenset(names)
+    if ALL not in named:
+        return named
+    return named - {ALL} | {"prpc", *(name for name, each in ADAPTERS.items() if not each.opt_in)}
+
+
 def open_adapters(names: Iterable[str], context: AdapterContext) -> tuple[ProtocolAdapter, ...]:
     """Make the adapters of one server.
 
@@ -104,8 +112,9 @@ def open_adapters(names: Iterable[str], context: AdapterContext) -> tuple[Protoc
         if name not in (ALL, "prpc", *ADAPTERS):  # PRPC is always served
             raise ConfigError(f"wires = {name}: no such wire{nearest(name, [ALL, *ADAPTERS])}")
     found = [prpc_adapter(context)]
+    named = named_wires(wanted)
     for name, entry in ADAPTERS.items():
-        if name not in wanted and (ALL not in wanted or entry.opt_in):
+        if name not in named:
             continue
         try:
             found.append(entry.make(context))
