@@ -129,12 +129,12 @@ class MethodContract:
         self._elements = _ELEMENTS
         self._keywords = _KEYWORDS
 
-    def limited(self, decoded_bytes_max: int) -> MethodContract:
-        """Return the method for a server or a client with this setting."""
+    def for_owner(self, decoded_bytes_max: int, edition: str) -> MethodContract:
+        """Return the method for a server or a client with these settings."""
         method = copy.copy(self)
         for name, each in vars(self).items():
             if isinstance(each, Codec):
-                setattr(method, name, each.limited(decoded_bytes_max))
+                setattr(method, name, each.limited(decoded_bytes_max).in_edition(edition))
         return method
 
     def _add_parameter(self, parameter: inspect.Parameter) -> None:

@@ -259,8 +259,8 @@ class ClientBase:
         key = name, content_type, (method, borrows)
         spec = self._object_specs.get(key)
         if spec is None:
-            limited = method.limited(self.settings.decoded_bytes_max)
-            spec = typed_method(self.client_protocol, name, limited, content_type, borrows)
+            own = method.for_owner(self.settings.decoded_bytes_max, self.settings.edition)
+            spec = typed_method(self.client_protocol, name, own, content_type, borrows)
             self._keep_spec(key, spec)
         return spec
 

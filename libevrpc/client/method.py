@@ -161,13 +161,16 @@ def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
     ).streaming(Streams(descriptor.client_streaming, descriptor.server_streaming))
 
 
-def object_method(name: str, content_type: int, result: Any = None) -> MethodSpec:
+def object_method(
+    name: str, content_type: int, result: Any = None, edition: str = ""
+) -> MethodSpec:
     """Return the spec of a plain object's method.
 
     Args:
         name: ``Service.Method``.
         content_type: of request and reply.
         result: type hint of the result; None: any value.
+        edition: of the client; empty: the default one.
 
     Raises:
         UsageError: the name has no service or no method, or results cannot have that type.
@@ -190,9 +193,9 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
 
     def encode(request: Any) -> bytes:
         if is_typed:
-            check_by_name(request)
+            check_by_name(request, edition)
         positional, keywords = request
-        return encode_arguments(tuple(positional), keywords, content_type)
+        return encode_arguments(tuple(positional), keywords, content_type, edition)
 
     def parse(body: bytes) -> Any:
         reply = decode_value(body, content_type)
@@ -293,9 +296,9 @@ def open_protocol(
     name = settings.wire
     per_method = lists_by_method(target)
     if name == "prpc":
-        return _Prpc(per_method)
+        return _Prpc(per_method, settings.edition)
     if name == "grpc":
-        return _Grpc(per_method, "https" if encrypted else "http", authority)
+        return _Grpc(per_method, "https" if encrypted else "http", authority, settings.edition)
     if name.startswith("mprpc"):
         return _Mprpc(name, per_method)
     return _TinyRpc(settings)
@@ -306,17 +309,20 @@ class _Prpc:
 
     Args:
         per_method: the registry lists servers by method, not by service.
+        edition: of the client; it decides how the arguments of calls by name are written.
     """
 
-    def __init__(self, per_method: bool) -> None:
+    def __init__(self, per_method: bool, edition: str = "") -> None:
         self.connections: ConnectionFactory = Connection
+        self._edition = edition
         self._per_method = per_method
 
     def protobuf_spec(self, descriptor: MethodDescriptor) -> MethodSpec:
         return self._completed(protobuf_method(descriptor), 0)
 
     def object_spec(self, name: str, content_type: int, result: Any) -> MethodSpec:
-        return self._completed(object_method(name, content_type, result), content_type)
+        spec = object_method(name, content_type, result, self._edition)
+        return self._completed(spec, content_type)
 
     def bytes_spec(self, name: str, user_agent: str) -> MethodSpec:
         service, method = split_method(name)
@@ -336,8 +342,8 @@ class _Prpc:
 class _Grpc(_Prpc):
     """gRPC: the same bodies, over HTTP/2."""
 
-    def __init__(self, per_method: bool, scheme: str, authority: str) -> None:
-        super().__init__(per_method)
+    def __init__(self, per_method: bool, scheme: str, authority: str, edition: str = "") -> None:
+        super().__init__(per_method, edition)
         from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
 
         def make_engine(endpoint: Endpoint, options: ConnectionOptions) -> ClientEngine:
@@ -434,6 +440,7 @@ class _TinyRpc:
             )
 
         self._name = settings.wire
+        self._edition = settings.edition
         _, self._writer = open_codec(option.codec)
         self.connections: ConnectionFactory = partial(Connection, make_engine=make_engine)
 
@@ -469,12 +476,12 @@ class _TinyRpc:
                 f" as a dataclass; here are {len(positional)} and {len(keywords)} with names"
             )
         try:
-            return self._writer.body(_with_written_models(positional[0]))
+            return self._writer.body(_with_written_models(positional[0], self._edition))
         except ProtocolError as exc:
             raise RpcError.from_errno(Errno.BAD_REQUEST, f"argument: {exc}") from None
 
 
-def _with_written_models(argument: Any) -> Any:
+def _with_written_models(argument: Any, edition: str) -> Any:
     """Write the models within an argument. TinyRPC's codecs would write them as results."""
     if "pydantic" not in sys.modules:
         return argument
@@ -484,6 +491,6 @@ def _with_written_models(argument: Any) -> Any:
 
     if not holds(argument, lambda each: is_model(type(each))):
         return argument
-    body = encode_arguments((argument,), {}, ContentType.MSGPACK)
+    body = encode_arguments((argument,), {}, ContentType.MSGPACK, edition)
     (value,), _ = decode_arguments(body, ContentType.MSGPACK)
     return value

@@ -60,6 +60,7 @@ class ServiceTable:
     ) -> None:
         self._forks = settings.processes > 1
         self._decoded_bytes_max = settings.decoded_bytes_max
+        self._edition = settings.edition
         self._state = state
         self._policy = policy
         self._hooks = hooks
@@ -111,7 +112,12 @@ class ServiceTable:
     ) -> None:
         """Serve a typed service or a plain object; see `RpcServer.add_object`."""
         found = object_services(
-            target, name, inline=inline, methods=methods, decoded_bytes_max=self._decoded_bytes_max
+            target,
+            name,
+            inline=inline,
+            methods=methods,
+            decoded_bytes_max=self._decoded_bytes_max,
+            edition=self._edition,
         )
         services = [_Service(offer.name, offer, entries) for offer, entries in found]
         self._add_with_hooks(target, services)

@@ -114,7 +114,7 @@ def test_a_dump_arrives_as_the_fields_would(seeds, monkeypatch):
         cases += [(hint, make(rng)) for _ in range(3)]
     by_dump = [state_of(passed(*each)) for each in cases]
     for module in arguments, fields:
-        monkeypatch.setattr(module, "dumped", lambda value, schema: dumping.NOT_DUMPED)
+        monkeypatch.setattr(module, "dumped", lambda *given: dumping.NOT_DUMPED)
     assert [state_of(passed(*each)) for each in cases] == by_dump
 
 

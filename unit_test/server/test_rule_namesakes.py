@@ -33,7 +33,7 @@ def is_denied(client, method):
 def entries_after_adding(services, **settings):
     policy, entries = CallPolicy(ServerSettings(**settings), ()), []
     for name in services:
-        [(_, new)] = object_services(Orders(), name, decoded_bytes_max=1 << 20)
+        [(_, new)] = object_services(Orders(), name, decoded_bytes_max=1 << 20, edition="0.3")
         policy.assign_rules(new, entries, running=False)
         entries += new
     return entries

@@ -15,11 +15,11 @@ from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec
 BOTH = pytest.mark.parametrize("kind", [MSGPACK, JSON])
 
 
-def passed(hint, value, kind=MSGPACK):
+def passed(hint, value, kind=MSGPACK, edition="0.3"):
     """Return what a handler gets."""
     check_hint(hint)
     codec = Codec(hint, "it")
-    return codec.decode(codec.encode(value, kind), kind)
+    return codec.decode(codec.in_edition(edition).encode(value, kind), kind)
 
 
 def returned(hint, value, kind=MSGPACK):

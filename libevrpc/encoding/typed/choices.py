@@ -253,7 +253,7 @@ class ChoiceForm(UnionForm):
             return validated_anew[0]
         if misread:
             written, difference = misread[0]
-            if how.is_result or not Rule.SENDS_CHANGED_ARGUMENTS.holds("0.3"):
+            if how.is_result or not Rule.SENDS_CHANGED_ARGUMENTS.holds(how.edition):
                 raise difference
             return written
         if refused:  # the receiver says why

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from libevrpc.compat import DEFAULT_EDITION
 from libevrpc.encoding import values
 from libevrpc.encoding.buffers import SHARED_BYTES_MIN
 from libevrpc.encoding.hints import Hint
@@ -18,12 +19,13 @@ from libevrpc.encoding.typed.contents import objects_in
 from libevrpc.encoding.typed.forms import AnyForm, Form, PydanticForm, forms_in
 from libevrpc.encoding.typed.memory import MemoryLimit
 from libevrpc.encoding.typed.other_types import Plain, Value, is_array, is_model
+from libevrpc.encoding.typed.places import place_of
 from libevrpc.encoding.typed.plans import PostInitPlan, plan_for
 from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, unfit_for
 from libevrpc.encoding.typed.readers import Reader
 from libevrpc.encoding.typed.record_form import RecordForm
 from libevrpc.encoding.typed.records import KEPT_MAX, record_of
-from libevrpc.encoding.typed.untyped import write_untyped
+from libevrpc.encoding.typed.untyped import stays_with_caller, write_untyped
 from libevrpc.encoding.typed.writing import (
     JSON,
     MSGPACK,
@@ -37,22 +39,22 @@ from libevrpc.encoding.typed.writing import (
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.net.pieces import Frame
 
-__all__ = ["JSON", "MSGPACK", "Codec", "check_by_name", "encode", "encode_by_name", "to_builtins"]
+__all__ = [
+    "JSON",
+    "MSGPACK",
+    "Codec",
+    "check_by_name",
+    "encode",
+    "encode_by_name",
+    "names_left_out",
+    "to_builtins",
+]
 
 _INVALID = (*REFUSALS, RecursionError)
 _PROBLEM_CHARACTERS_MAX = 300
 """msgspec quotes a wrong value in full."""
 _HAS_RUN = " (the method has run)"
 _HAS_RUN_BUT_DIFFERS = " (the method has run, but its annotation cannot read the reply)"
-_ARGUMENT_WRITINGS = {
-    MSGPACK: Writing(Purpose.ARGUMENT, False),
-    JSON: Writing(Purpose.ARGUMENT, True),
-}
-_RESULT_WRITINGS = {
-    MSGPACK: Writing(Purpose.RESULT, False),
-    JSON: Writing(Purpose.RESULT, True),
-    JSON_FOR_HTTP: Writing(Purpose.HTTP_RESULT, True),
-}
 
 
 class Codec:
@@ -84,6 +86,7 @@ class Codec:
         self._may_be_deep = any(map(_may_be_deep, forms))
         by_pydantic = any(isinstance(each, PydanticForm | ChoiceForm) for each in forms)
         self._set_limit(MemoryLimit(hint, by_pydantic=by_pydantic, is_result=self._is_result))
+        self._set_edition(DEFAULT_EDITION)
 
     def limited(self, decoded_bytes_max: int) -> Codec:
         """Return a codec like this one, for the setting `decoded_bytes_max` of its owner."""
@@ -92,6 +95,23 @@ class Codec:
         codec = copy.copy(self)
         codec._set_limit(self._memory.with_bytes_max(decoded_bytes_max))  # noqa: SLF001
         return codec
+
+    def in_edition(self, edition: str) -> Codec:
+        """Return a codec like this one, for the setting `edition` of its owner."""
+        codec = copy.copy(self)
+        codec._set_edition(edition)  # noqa: SLF001
+        return codec
+
+    def _set_edition(self, edition: str) -> None:
+        self._argument_writings = {
+            MSGPACK: Writing(Purpose.ARGUMENT, False, edition),
+            JSON: Writing(Purpose.ARGUMENT, True, edition),
+        }
+        self._result_writings = {
+            MSGPACK: Writing(Purpose.RESULT, False, edition),
+            JSON: Writing(Purpose.RESULT, True, edition),
+            JSON_FOR_HTTP: Writing(Purpose.HTTP_RESULT, True, edition),
+        }
 
     def _set_limit(self, memory: MemoryLimit) -> None:
         self._memory = memory
@@ -176,7 +196,7 @@ class Codec:
         Raises:
             RpcError: a part of it cannot be sent, or would arrive as another value.
         """
-        how = _ARGUMENT_WRITINGS.get(content_type)
+        how = self._argument_writings.get(content_type)
         if how is None:
             raise values.unsupported(content_type, self._errno)
         try:
@@ -187,7 +207,7 @@ class Codec:
     def lend(self, value: Value) -> Frame:
         """Do `encode` for msgpack without copying long arrays, whose caller waits for its call."""
         try:
-            return self.plan.lend_argument(value)
+            return self.plan.lend_argument(value, self._argument_writings[MSGPACK])
         except _INVALID as exc:
             raise self._error(exc) from None
 
@@ -197,7 +217,7 @@ class Codec:
         Raises:
             RpcError: as `decode`.
         """
-        how = _RESULT_WRITINGS.get(content_type)
+        how = self._result_writings.get(content_type)
         if how is None:
             raise values.unsupported(content_type, self._errno)
         try:
@@ -214,7 +234,7 @@ class Codec:
         """
         if as_objects:
             return self.decode(self.encode_checked(value, MSGPACK))
-        how = Writing(Purpose.RESULT, False, keeps_bytes=for_json)
+        how = self._result_writings[MSGPACK]._replace(keeps_bytes=for_json)
         try:
             return to_plain(self.plan.validated_result(value, how))
         except _INVALID as exc:
@@ -234,7 +254,17 @@ def _may_be_deep(form: Form) -> bool:
 # -- values whose annotation the sender does not know -----------------------------------------
 
 
-def encode(value: Value, content_type: int, purpose: Purpose = Purpose.ARGUMENT) -> bytes:
+def _writing(purpose: Purpose, edition: str, is_json: bool = False) -> Writing:
+    """Return how the functions below write. An empty `edition` is the default one."""
+    return Writing(purpose, is_json, edition or DEFAULT_EDITION)
+
+
+def encode(
+    value: Value,
+    content_type: int,
+    purpose: Purpose = Purpose.ARGUMENT,
+    edition: str = "",
+) -> bytes:
     """Write a value of a request by its own type.
 
     Raises:
@@ -242,18 +272,18 @@ def encode(value: Value, content_type: int, purpose: Purpose = Purpose.ARGUMENT)
     """
     if content_type not in (MSGPACK, JSON):
         raise values.unsupported(content_type, Errno.BAD_REQUEST)
-    how = Writing(purpose, content_type == JSON)
+    how = _writing(purpose, edition, content_type == JSON)
     try:
         return to_bytes(write_untyped(value, how), how.is_json)
     except _INVALID as exc:
         raise RpcError.from_errno(Errno.BAD_REQUEST, _text_of(exc)) from None
 
 
-def encode_by_name(request: list[Value], content_type: int) -> bytes:
+def encode_by_name(request: list[Value], content_type: int, edition: str) -> bytes:
     """Write the positional arguments and the map of keywords of a call by name; see `encode`."""
-    check_by_name(request)
+    check_by_name(request, edition)
     try:
-        return encode(request, content_type, Purpose.BY_NAME)
+        return encode(request, content_type, Purpose.BY_NAME, edition)
     except RpcError as error:
         # The path should begin with the name of a keyword, or with the index of an argument.
         text = error.text.removeprefix(f"[{len(request) - 1}].**.")
@@ -262,13 +292,13 @@ def encode_by_name(request: list[Value], content_type: int) -> bytes:
         raise RpcError.from_errno(error.errno, text) from None
 
 
-def check_by_name(request: Value) -> None:
+def check_by_name(request: Value, edition: str) -> None:
     """Raise RpcError if the `__post_init__` of an argument's own class would change it."""
     for each in objects_in(request):
         kind: Hint = type(each)
         if plan := _plan_for_checks(kind):
             try:
-                plan.check_argument(each)
+                plan.check_argument(each, _writing(Purpose.ARGUMENT, edition))
             except UnfitError as error:
                 text = _text_of(error, kind.__name__)
                 raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
@@ -289,9 +319,9 @@ def _plan_for_checks(kind: type) -> PostInitPlan | None:
     return None  # Pydantic reads this class, or it is registered
 
 
-def to_builtins(value: Value, is_argument: bool) -> Plain:
+def to_builtins(value: Value, is_argument: bool, edition: str) -> Plain:
     """Return a part of a plain object's message in the types of msgpack; else as it is."""
-    how = Writing(Purpose.BY_NAME if is_argument else Purpose.RESULT, False)
+    how = _writing(Purpose.BY_NAME if is_argument else Purpose.RESULT, edition)
     try:
         if not is_argument and is_model(type(value)):  # `result=` may read it back
             written = PydanticForm(type(value), "").write(value, how)
@@ -302,6 +332,13 @@ def to_builtins(value: Value, is_argument: bool) -> Plain:
         return to_plain(written)
     except UnfitError:  # the caller's encoder may have its type, and otherwise reports it
         return value
+
+
+def names_left_out(kind: type, edition: str) -> list[str]:
+    """Return the fields of a class that a call by name leaves with its caller."""
+    how = _writing(Purpose.BY_NAME, edition)
+    fields = place_of(kind).fields
+    return [each.name for each in fields if stays_with_caller(each, how)]
 
 
 # -- the texts of errors ----------------------------------------------------------------------

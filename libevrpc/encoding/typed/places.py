@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
+from itertools import chain
 from types import NoneType
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
 
@@ -14,6 +15,7 @@ from libevrpc.encoding.typed.records import (
     KEPT_MAX,
     Field,
     Record,
+    is_serializer,
     literals_of,
     record_of,
     records_among,
@@ -55,6 +57,20 @@ def hints_in(*given: Hint, in_models: bool = True, in_records: bool = True) -> I
 def records_in(*hints: Hint) -> list[Record]:
     """Return the classes in these hints that are sent as their fields, at any depth."""
     return records_among(each for each in hints_in(*hints) if isinstance(each, type))
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def holds_records(field: Field) -> bool:
+    """Return True if a field may hold an object that is sent as its fields."""
+    return bool(records_in(field.hint))
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def serializes_records(field: Field) -> bool:
+    """Return True if a serializer may write the objects in a field in any order or form."""
+    marks = chain.from_iterable(map(marks_of, hints_in(field.hint, in_records=False)))
+    has_serializer = bool(field.serializers) or any(map(is_serializer, marks))
+    return has_serializer and holds_records(field)
 
 
 class _Parts(NamedTuple):

@@ -51,7 +51,6 @@ from libevrpc.net.pieces import Frame
 _SHORTCUT_ERRORS = (*WRITE_ERRORS, AssertionError, RecursionError)
 _OF_PLAIN_CLASSES = Comparison(validated=False, in_models=False)
 """The writer of a model compares that model itself."""
-_PACKED_ARGUMENT = Writing(Purpose.ARGUMENT, False)
 _pack = msgspec.msgpack.Encoder().encode
 _subclasses_of = type.__subclasses__
 _Made = TypeVar("_Made")
@@ -69,7 +68,7 @@ class Plan(Protocol):
     def write_argument(self, value: Value, how: Writing) -> bytes:
         """Return the message of an argument, which its receiver validates."""
 
-    def lend_argument(self, value: Value) -> Frame:
+    def lend_argument(self, value: Value, how: Writing) -> Frame:
         """Do `write_argument` for msgpack, if possible without copying long arrays."""
 
     def write_result(self, value: Value, how: Writing) -> bytes:
@@ -137,9 +136,9 @@ class GeneralPlan:
         """See `Plan`."""
         return _write(self.form, value, how, self.to_message)
 
-    def lend_argument(self, value: Value) -> Frame:
+    def lend_argument(self, value: Value, how: Writing) -> Frame:
         """See `Plan`."""
-        return _write(self.form, value, _PACKED_ARGUMENT, lambda written, _: to_pieces(written))
+        return _write(self.form, value, how, lambda written, _: to_pieces(written))
 
     def write_result(self, value: Value, how: Writing) -> bytes:
         """See `Plan`."""
@@ -283,32 +282,32 @@ class PostInitPlan:
     def write_argument(self, value: Value, how: Writing) -> bytes:
         """See `Plan`."""
         message = self.plan.write_argument(value, how)
-        self._check_arrival(value, message, how.is_json)
+        self._check_arrival(value, message, how)
         return message
 
-    def check_argument(self, value: Value) -> None:
+    def check_argument(self, value: Value, how: Writing) -> None:
         """Raise UnfitError if an argument would arrive changed, but not if it cannot be sent."""
         try:
-            message = self.plan.write_argument(value, _PACKED_ARGUMENT)
+            message = self.plan.write_argument(value, how)
         except Exception:  # noqa: BLE001 - the encoder of the call reports it
             return
-        self._check_arrival(value, message, False)
+        self._check_arrival(value, message, how)
 
-    def _check_arrival(self, value: Value, message: bytes, is_json: bool) -> None:
+    def _check_arrival(self, value: Value, message: bytes, how: Writing) -> None:
         """Read a message as the server will, and raise UnfitError if that gives another value."""
         try:
-            read = self.plan.arguments.read(message, Reading(False, is_json))
-            if self._gives_same_message(read, message, is_json):
+            read = self.plan.arguments.read(message, Reading(False, how.is_json))
+            if self._gives_same_message(read, message, how.is_json):
                 return
             difference = _OF_PLAIN_CLASSES.difference(value, read, place_of(self.plan.hint))
         except Exception:  # noqa: BLE001 - the receiver refuses the value, and says why
             return
-        if difference and not Rule.SENDS_CHANGED_ARGUMENTS.holds("0.3"):
+        if difference and not Rule.SENDS_CHANGED_ARGUMENTS.holds(how.edition):
             raise difference
 
-    def lend_argument(self, value: Value) -> Frame:
+    def lend_argument(self, value: Value, how: Writing) -> Frame:
         """See `Plan`. The check needs the whole message, so nothing is lent."""
-        return self.write_argument(value, _PACKED_ARGUMENT)
+        return self.write_argument(value, how)
 
     def write_result(self, value: Value, how: Writing) -> bytes:
         """See `Plan`. A `__post_init__` may refuse an assigned field, so it runs on a copy."""

@@ -121,6 +121,11 @@ class Field:
         """Whether its factory makes the same value in every process: an empty container."""
         return self.factory in (list, dict, set, tuple, frozenset)
 
+    @property
+    def may_vary(self) -> bool:
+        """Whether its factory may make another value each time, as `uuid4` does."""
+        return self.factory is not None and not self.starts_empty
+
     def is_default(self, value: Value) -> bool:
         """Return True if a receiver would give the field this value if it were not sent."""
         if self.starts_empty:

@@ -10,6 +10,7 @@ from uuid import UUID
 import msgspec
 from msgspec.msgpack import Ext
 
+from libevrpc.compat import Rule
 from libevrpc.encoding.typed.other_types import (
     SCALARS,
     TIMES,
@@ -24,7 +25,7 @@ from libevrpc.encoding.typed.other_types import (
 )
 from libevrpc.encoding.typed.own_types import REGISTERED, conversion_for
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
-from libevrpc.encoding.typed.records import Record, record_of
+from libevrpc.encoding.typed.records import Field, Record, record_of
 from libevrpc.encoding.typed.writing import Purpose, Writing, Written, unwrapped
 
 _AS_THEY_ARE = SCALARS - TIMES
@@ -145,20 +146,30 @@ def _outer_layer(value: Value, how: Writing) -> Value:
 
         return write_by_class(value, how)
     if record:
-        return _fields_of(value, record)
+        return _fields_of(value, record, how)
     return _simplest(value, how)
 
 
-def _fields_of(value: Value, record: Record) -> Plain:
+def _fields_of(value: Value, record: Record, how: Writing) -> Plain:
     """Return the fields of an object. msgspec would miss those that only its class holds."""
     found = record.tag_map()
     for each in record.fields.values():
+        if stays_with_caller(each, how):
+            continue
         part = getattr(value, each.name, msgspec.UNSET)
         if part is not msgspec.UNSET and not record.omits(each, part):
             found[each.name if record.is_pydantic else each.key] = part
     if record.is_array:
         return tuple(found.values())
     return found
+
+
+def stays_with_caller(field: Field, how: Writing) -> bool:
+    """Return True for an excluded field that an argument leaves out even if it can be sent."""
+    # A tag can have only its default, and a union needs it to find the class.
+    if not field.may_stay_local or field.is_tag or how.is_result:
+        return False
+    return Rule.KEEPS_EXCLUDED_FIELDS.holds(how.edition)
 
 
 def _simplest(value: Value, how: Writing) -> Value:

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 from msgspec.msgpack import Ext
 
+from libevrpc.compat import DEFAULT_EDITION
 from libevrpc.encoding.buffers import SHARED_BYTES_MIN, array_head
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.encoding.typed.other_types import (
@@ -52,6 +53,8 @@ class Writing(NamedTuple):
     """The purpose and the format of the message that is being written.
 
     Attributes:
+        edition: of the client or server that sends it. Forms, plans and schemas are shared by
+            all of them, and so must not keep it.
         in_instance: the value lies within an object of its annotated class, and so has passed
             through the validators of its annotation already.
         keeps_bytes: a `ChoiceForm` must not write bytes as text, since the outcome becomes JSON.
@@ -59,6 +62,7 @@ class Writing(NamedTuple):
 
     purpose: Purpose
     is_json: bool
+    edition: str = DEFAULT_EDITION
     in_instance: bool = False
     keeps_bytes: bool = False
 

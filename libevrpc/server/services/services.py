@@ -189,10 +189,11 @@ def object_services(
     inline: bool | Iterable[str] = False,
     methods: Iterable[str] | None = None,
     decoded_bytes_max: int,
+    edition: str,
 ) -> list[tuple[ObjectOffer, list[MethodEntry]]]:
     """Make the entries of each typed service that an object implements, or of a plain object.
 
-    The arguments and errors are those of `RpcServer.add_object`, and the last is a setting.
+    The arguments and errors are those of `RpcServer.add_object`, and the last two are settings.
     """
     own = target if isinstance(target, type) else type(target)
     kinds = [name] if isinstance(name, type) else services_in(own)
@@ -211,7 +212,7 @@ def object_services(
     inlined = _inline_names(inline, [key for each in contracts for key in each.methods], names)
     given_name = name if isinstance(name, str) else ""
     return [
-        typed_service(target, each, given_name or each.name, inlined, decoded_bytes_max)
+        typed_service(target, each, given_name or each.name, inlined, decoded_bytes_max, edition)
         for each in contracts
     ]
 

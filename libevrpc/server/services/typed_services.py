@@ -25,7 +25,12 @@ log = logging.getLogger(__name__)
 
 
 def typed_service(
-    target: object, contract: Contract, name: str, inline: frozenset[str], decoded_bytes_max: int
+    target: object,
+    contract: Contract,
+    name: str,
+    inline: frozenset[str],
+    decoded_bytes_max: int,
+    edition: str,
 ) -> tuple[ObjectOffer, list[MethodEntry]]:
     """Make an entry for each method of the contract; `inline` names those on the pool thread.
 
@@ -47,7 +52,7 @@ def typed_service(
         )
     entries = []
     for key, declaration in contract.methods.items():
-        method = declaration.limited(decoded_bytes_max)
+        method = declaration.for_owner(decoded_bytes_max, edition)
         function = functions[key] or partial(_unimplemented, f"{name}.{key}")
         try:
             entry = _entry(name, method, function, key in inline or is_inline(function))

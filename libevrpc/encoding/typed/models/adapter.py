@@ -79,7 +79,7 @@ class Adapter:
             raise unsendable("a pattern with flags; write them into it, as in (?i)")
         if how.is_result:
             return Written(self.results.write(value, how))
-        return Written(write_argument(value, self.schema, by_name=how.purpose is Purpose.BY_NAME))
+        return Written(write_argument(value, self.schema, how))
 
     def read_message(self, message: bytes, how: Reading) -> Value:
         """Read and validate the part of a message that holds a value.
@@ -202,13 +202,13 @@ def write_by_class(value: Value, how: Writing) -> Written:
         return Written(adapter.results.write_unchecked(value, how))
     if how.purpose is Purpose.BY_NAME:
         return adapter.write(value, how)
-    return Written(FieldWriter().write(value, ANYWHERE))
+    return Written(FieldWriter(how).write(value, ANYWHERE))
 
 
 def write_scalar(value: Value, how: Writing) -> Written | None:
     """Return a secret, a URL or the like in JSON's types; None if Pydantic does not know it."""
     if is_secret(value) and not how.is_result:
-        return Written(FieldWriter().write(value, ANYWHERE))
+        return Written(FieldWriter(how._replace(purpose=Purpose.ARGUMENT)).write(value, ANYWHERE))
     try:
         return Written(dump_scalar(value))
     except (TypeError, ValueError):

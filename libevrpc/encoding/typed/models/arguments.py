@@ -20,12 +20,14 @@ from collections.abc import Iterator
 
 from libevrpc.compat import Rule
 from libevrpc.encoding.typed.contents import holds
+from libevrpc.encoding.typed.models.defaults import defaults_for
 from libevrpc.encoding.typed.models.dumping import NOT_DUMPED, dumped
 from libevrpc.encoding.typed.models.fields import Attempt, FieldWriter, needs_own_writing
 from libevrpc.encoding.typed.models.instances import has_faults
 from libevrpc.encoding.typed.models.schemas import Schema
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value, is_secret
 from libevrpc.encoding.typed.problems import UnfitError
+from libevrpc.encoding.typed.writing import Purpose, Writing
 
 _ATTEMPTS = (
     Attempt(),
@@ -39,7 +41,7 @@ _NOT_READ_AGAIN = "a validator fails on its own result; pass a dict in place of 
 
 
 def write_argument(
-    value: Value, schema: Schema, *, by_name: bool = False, keeps_masks: bool = False
+    value: Value, schema: Schema, how: Writing, *, keeps_masks: bool = False
 ) -> Plain:
     """Return a value in JSON's types, in a form from which the schema reads it unchanged.
 
@@ -50,11 +52,15 @@ def write_argument(
     """
     if _is_json(value) and not schema.is_ambiguous:  # only the receiver validates it
         return value
-    if not by_name and (plain := dumped(value, schema)) is not NOT_DUMPED:
+    by_name = how.purpose is Purpose.BY_NAME
+    if not by_name and (plain := dumped(value, schema, defaults_for(how))) is not NOT_DUMPED:
         return plain
-    writer = FieldWriter(by_name=by_name, keeps_masks=keeps_masks)
+    writer = FieldWriter(how, keeps_masks=keeps_masks)
     search = _Search(value, schema, writer)
-    for plain in search.candidates(_ATTEMPTS_BY_NAME if by_name else _ATTEMPTS):
+    attempts: tuple[Attempt, ...] = _ATTEMPTS_BY_NAME if by_name else _ATTEMPTS
+    if writer.sends_own_json:  # it leaves no choice of how to write a field
+        attempts = attempts[:1]
+    for plain in search.candidates(attempts):
         if search.arrives_unchanged(plain):
             return plain
     return search.second_best()
@@ -82,8 +88,9 @@ class _Search:
             except UnfitError as error:
                 self._errors.append(error)
         # The annotation itself may have a serializer, as `Base64Bytes` has. That would mask
-        # secrets, and hide the reason why a model or an iterator could not be written.
-        would_be_lost = needs_own_writing if self._errors else is_secret
+        # secrets, and hide the reason why a model or an iterator could not be written. It would
+        # also send what only a subclass holds back.
+        would_be_lost = needs_own_writing if self._errors or self._writer.withholds else is_secret
         if not self._writer.iterated and not holds(self._value, would_be_lost):
             with contextlib.suppress(TypeError, ValueError):
                 yield self._schema.dump_strictly(self._value)
@@ -122,7 +129,9 @@ class _Search:
             return self._validated_anew[1]
         if self._validated_anew:
             return self._validated_anew[0]
-        if self._changed_or_refused and Rule.SENDS_CHANGED_ARGUMENTS.holds("0.3"):
+        if self._changed_or_refused and Rule.SENDS_CHANGED_ARGUMENTS.holds(
+            self._writer.how.edition
+        ):
             return self._changed_or_refused[0]
         if len(self._changes) > 1:
             raise self._changes[1]

@@ -5,23 +5,28 @@ that the model holds, or not at all. The likeliest way is taken first. An attemp
 then reads each model back, and takes the next way for the fields that arrive wrong.
 
 An excluded field is sent like any other, since the handler is to get what the caller holds. If it
-has a default and cannot be sent, such as a lock or a link to the parent, it is left out.
+has a default and cannot be sent, such as a lock or a link to the parent, it is left out. In edition
+0.4, a default is enough for that.
+
+That edition also sends the defaults of the fields that were not set (defaults.py). A search adds
+them last, and only those with which the model is still read as well as without them.
 """
 
 from __future__ import annotations
 
 import contextlib
 import enum
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import partial
 
-from pydantic import PydanticUserError
-
+from libevrpc.compat import Rule
 from libevrpc.encoding.typed.comparison import Comparison
 from libevrpc.encoding.typed.contents import COLLECTIONS, held, holds, is_iterator, put
+from libevrpc.encoding.typed.models.defaults import defaults_for
 from libevrpc.encoding.typed.models.dumping import NOT_DUMPED, dumped
 from libevrpc.encoding.typed.models.instances import load_fields
+from libevrpc.encoding.typed.models.own_json import own_json
 from libevrpc.encoding.typed.models.schemas import (
     BINARY_BYTES,
     InvalidError,
@@ -29,6 +34,7 @@ from libevrpc.encoding.typed.models.schemas import (
     dump_scalar,
     failed_field,
     schema_of,
+    schema_of_field,
     to_json,
 )
 from libevrpc.encoding.typed.models.subclasses import sends_subclasses
@@ -44,20 +50,20 @@ from libevrpc.encoding.typed.other_types import (
     is_model,
     is_pydantic_class,
     is_secret,
-    pydantic_fields,
     simplified,
 )
 from libevrpc.encoding.typed.own_types import conversion_for
-from libevrpc.encoding.typed.places import ANYWHERE, Place, place_of, places_in, records_in
+from libevrpc.encoding.typed.places import ANYWHERE, Place, holds_records, place_of, places_in
 from libevrpc.encoding.typed.problems import UnfitError, at, unsendable
 from libevrpc.encoding.typed.records import (
-    KEPT_MAX,
     Config,
     Field,
     Record,
     record_of,
     records_among,
 )
+from libevrpc.encoding.typed.untyped import stays_with_caller
+from libevrpc.encoding.typed.writing import Purpose, Writing
 from libevrpc.errors import with_article
 
 _ABSENT = object()
@@ -93,24 +99,31 @@ class FieldWriter:
     """Writes one value, perhaps several times. Its methods raise `UnfitError`.
 
     Args:
-        by_name: the receiver's annotation is not known, and may be a base class or `Any`.
         keeps_masks: a secret is revealed only where it is read as a secret again.
 
     Attributes:
+        by_name: the receiver's annotation is not known, and may be a base class or `Any`.
+        sends_own_json: models are not written field by field, but by own_json.py.
+        defaults_of: gives the defaults that are sent for unset fields; None: none are.
         current: the attempt that is being made.
         iterated: each iterator that it has read, with its items, by its id.
         left_out, dumped: of the last attempt; see `Comparison`.
+        withholds: the edition has made it keep a value from the receiver.
         is_in_excluded: it is writing the value of an excluded field that has a default.
         circles: the ids of the values of such fields that have led into a circle.
     """
 
-    def __init__(self, *, by_name: bool = False, keeps_masks: bool = False) -> None:
-        self.by_name = by_name
+    def __init__(self, how: Writing, *, keeps_masks: bool = False) -> None:
+        self.how = how
+        self.by_name = how.purpose is Purpose.BY_NAME
+        self.sends_own_json = Rule.SENDS_OWN_JSON_OF_MODELS.holds(how.edition)
+        self.defaults_of = defaults_for(how)
         self._keeps_masks = keeps_masks
         self.current = Attempt()
         self.iterated: dict[int, tuple[Iterator[Value], list[Value]]] = {}
         self.left_out: set[tuple[int, str]] = set()
         self.dumped: set[int] = set()
+        self.withholds = False
         self.is_in_excluded = False
         self.circles: set[int] = set()
         self._open_models: set[int] = set()
@@ -149,6 +162,8 @@ class FieldWriter:
             return self.write_map(value, place, config)
         if isinstance(value, Iterator):  # it can be read only once
             _, value = self.iterated.setdefault(id(value), (value, list(value)))
+            if Iterable in place.classes or Generator in place.classes:
+                return self._without_defaults(value, place, config)
         if isinstance(value, COLLECTIONS):
             items = enumerate(value)
             return [at(n, self.write, each, place.item(n), config) for n, each in items]
@@ -157,6 +172,14 @@ class FieldWriter:
             return dump_scalar(scalar, bytes_mode=config.get("val_json_bytes", "utf8"))
         except (TypeError, ValueError):
             return self.write(_simplest(value), place, config)
+
+    def _without_defaults(self, items: list[Value], place: Place, config: Config) -> Plain:
+        """Write items that are validated only when the handler takes them, too late for marks."""
+        defaults_of, self.defaults_of = self.defaults_of, None
+        try:
+            return self.write(items, place, config)
+        finally:
+            self.defaults_of = defaults_of
 
     def write_map(
         self, value: Mapping[Value, Value], place: Place, config: Config
@@ -182,6 +205,11 @@ class FieldWriter:
         record = declared or own
         if record is not own and self._sends_subclass(record, place):
             record = own
+        if record.is_pydantic and self.sends_own_json:
+            self.withholds = True
+            # A subclass may have other defaults, and a union may need them to choose its member.
+            omits = declared is own and not (self.current.sends_defaults or place.has_alternatives)
+            return own_json(value, own, record, is_json=self.how.is_json, omits_defaults=omits)
         if record.is_pydantic:
             return self._model(value, record)
         given = {}
@@ -193,7 +221,7 @@ class FieldWriter:
         return self.write_map(given, place, config)
 
     def _sends_subclass(self, declared: Record, place: Place) -> bool:
-        if self.current.sends_subclasses or sends_subclasses(declared):
+        if self.current.sends_subclasses or sends_subclasses(declared, self.how.edition):
             return True
         return place.has_mark("SerializeAsAny")
 
@@ -232,7 +260,8 @@ class FieldWriter:
             written = schema.dump(value)
         except (TypeError, ValueError) as exc:
             raise failed_field(value, exc) from None
-        if self._keeps_masks or not (schema.may_hold_secrets and holds(value, is_secret)):
+        keeps_masks = self._keeps_masks or self.sends_own_json
+        if keeps_masks or not (schema.may_hold_secrets and holds(value, is_secret)):
             return written
         if record.is_root_model:
             return self.write(value.root, ANYWHERE, record.config)
@@ -256,25 +285,54 @@ class _Model:
         self._fields_set = getattr(value, "model_fields_set", record.fields)
         self._parts = {name: held(value, name, _ABSENT) for name in record.fields}
         self._held: dict[str, Plain] = {}
+        self._own_fields = (record_of(type(value)) or record).fields
+        self._postponed: list[str] = []
+        """The unset fields that a search adds last."""
         self._ways = {name: self._ways_for(field) for name, field in record.fields.items()}
         """The ways that are left for each field; the first one is used."""
 
     def written(self) -> Plain:
         """Return the model in JSON's types."""
         written = self._joined(self._written_fields())
+        wrong: list[str] = []
         while self._writer.current.searches:
             wrong, unreadable = self._wrong_fields(written)
             if not wrong:
                 break
             changeable = [name for name in wrong if len(self._ways.get(name, ())) > 1]
             if not changeable and not unreadable:
-                return self._as_a_whole(written)
+                if (whole := self._as_a_whole()) is not NOT_DUMPED:
+                    return whole
+                break
             for name in changeable:
                 del self._ways[name][0]
             for name in unreadable:
                 self._leave_out(name)
             written = self._joined(self._written_fields())
+        return self._with_defaults(written, set(wrong))
+
+    def _with_defaults(self, written: Plain, wrong: set[str]) -> Plain:
+        """Add the postponed fields, except those with which more than `wrong` would be wrong."""
+        names = [name for name in self._postponed if self._ways[name][0] is _Way.OMITTED]
+        if names and (more := self._tried(names, 1, wrong)) is not NOT_DUMPED:
+            return more
+        for name in names:
+            for skipped in range(1, len(self._ways[name])):
+                if (more := self._tried([name], skipped, wrong)) is not NOT_DUMPED:
+                    written = more
+                    break
         return written
+
+    def _tried(self, names: list[str], skipped: int, wrong: set[str]) -> Plain:
+        """Skip so many ways of these fields and return the model, or undo that: NOT_DUMPED."""
+        before = {name: self._ways[name] for name in names}
+        self._ways |= {name: ways[skipped:] for name, ways in before.items()}
+        with contextlib.suppress(UnfitError, RecursionError):
+            written = self._joined(self._written_fields())
+            if wrong.issuperset(self._wrong_fields(written)[0]):
+                return written
+        self._ways |= before
+        return NOT_DUMPED
 
     def _ways_for(self, field: Field) -> list[_Way]:
         """Return the ways to write a field, in the order in which they are tried."""
@@ -282,7 +340,10 @@ class _Model:
         if part is _ABSENT:
             return [_Way.OMITTED]
         writer = self._writer
-        if field.may_stay_local and not writer.is_in_excluded and writer.is_in_circle(part):
+        stays = self._stays_with_caller(field)
+        writer.withholds |= stays
+        may_end_circle = field.may_stay_local and not writer.is_in_excluded
+        if stays or (may_end_circle and writer.is_in_circle(part)):
             writer.left_out.add((id(self._value), field.name))
             return [_Way.OMITTED]
         ways = [_Way.SERIALIZED, _Way.HELD]
@@ -294,10 +355,22 @@ class _Model:
             if part is field.default:  # a default is not validated, so validation may refuse it
                 ways.append(_Way.OMITTED)
             return ways
-        is_needed = self._writer.current.sends_defaults or field.is_tag
-        if field.is_default(part) and not is_needed:
-            return [_Way.OMITTED, *ways]
-        return [*ways, _Way.OMITTED]
+        if writer.current.sends_defaults or field.is_tag:
+            return [*ways, _Way.OMITTED]
+        defaults = writer.defaults_of(self._record) if writer.defaults_of else None
+        if not (field.is_default(part) or (defaults and defaults.is_unfit(field.name, part))):
+            return [*ways, _Way.OMITTED]
+        if defaults and field.name in defaults.sent:
+            if not writer.current.searches:
+                return [*ways, _Way.OMITTED]
+            self._postponed.append(field.name)
+        return [_Way.OMITTED, *ways]
+
+    def _stays_with_caller(self, field: Field) -> bool:
+        """Return True if the edition leaves out a field, which a subclass alone may exclude."""
+        own = self._own_fields.get(field.name, field)
+        how = self._writer.how
+        return not field.required and (stays_with_caller(field, how) or stays_with_caller(own, how))
 
     def _written_fields(self) -> dict[str, Plain]:
         """Return each field that is not omitted, written in the first of its ways that works."""
@@ -358,13 +431,13 @@ class _Model:
     def _dumped_models(self, field: Field, part: Value) -> Plain:
         """Let Pydantic dump the models in a field, so that a secret beside them costs little."""
         writer = self._writer
-        if writer.by_name or writer.current.sends_defaults or not _holds_models(field):
+        if writer.by_name or writer.current.sends_defaults or not holds_records(field):
             return NOT_DUMPED
-        schema = _schema_of_field(self._record, field.name)
+        schema = schema_of_field(self._record, field.name)
         # A validator of the model may expect another form of the field than its own schema does.
         if schema is None or field.has_validator or field.serializers:
             return NOT_DUMPED
-        written = dumped(part, schema)
+        written = dumped(part, schema, writer.defaults_of)
         if written is not NOT_DUMPED:
             writer.dumped.add(id(part))
         return written
@@ -379,15 +452,15 @@ class _Model:
         try:
             if record.is_root_model:
                 return {"root": self._schema.dump(self._value)}
-            own_json = self._schema.dump(self._value, include=names)
+            data = self._schema.dump(self._value, include=names)
         except (TypeError, ValueError):
             return {}
         found = {}
         for name in names:
             key = record.fields[name].key
-            if isinstance(own_json, dict) and key in own_json:
-                found[name] = own_json[key]
-            elif schema := _schema_of_field(record, name):  # the model excludes it
+            if isinstance(data, dict) and key in data:
+                found[name] = data[key]
+            elif schema := schema_of_field(record, name):  # the model excludes it
                 with contextlib.suppress(TypeError, ValueError):
                     found[name] = schema.dump(self._parts[name])
         return found
@@ -438,30 +511,27 @@ class _Model:
                 unreadable.append(name)
         return refused or ["", *fields], unreadable
 
-    def _as_a_whole(self, otherwise: Plain) -> Plain:
+    def _as_a_whole(self) -> Plain:
         """Return the model's own JSON if it reads that back, as with a `model_serializer`."""
         if self._writer.iterated:
-            return otherwise
-        for exclude_unset in (True, False):
+            return NOT_DUMPED
+        value = self._value
+        record = self._record
+        kept = {name for name, each in record.fields.items() if self._stays_with_caller(each)}
+        dump = partial(self._schema.dump, value, exclude=kept or None)
+        ways = [partial(dump, exclude_unset=True), dump]
+        # No mark would reach the models within it, whose fields would then all count as set.
+        if self._postponed and not (kept or any(map(holds_records, record.fields.values()))):
+            is_json = self._writer.how.is_json
+            whole = partial(own_json, value, record, record, is_json=is_json, omits_defaults=False)
+            ways.insert(0, whole)
+        for way in ways:
             with contextlib.suppress(TypeError, ValueError):
-                written = self._schema.dump(self._value, exclude_unset=exclude_unset)
+                written = way()
                 wrong, _ = self._wrong_fields(written)
                 if not wrong:
                     return written
-        return otherwise
-
-
-@lru_cache(maxsize=KEPT_MAX)
-def _schema_of_field(record: Record, name: str) -> Schema | None:
-    try:
-        return Schema(pydantic_fields(record.kind)[name].rebuild_annotation())
-    except (TypeError, NameError, PydanticUserError):  # it needs the configuration of its model
-        return None
-
-
-@lru_cache(maxsize=KEPT_MAX)
-def _holds_models(field: Field) -> bool:
-    return bool(records_in(field.hint))
+        return NOT_DUMPED
 
 
 def _simplest(value: Value) -> Value:

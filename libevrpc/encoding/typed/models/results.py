@@ -46,18 +46,18 @@ class ResultWriter:
                 raise WrongTypeError
             # A failed strict dump would have used up the iterators.
             plain = self._dumped(value, how, strictly=not schema.is_read_once)
-            is_too_wide = any(self._may_be_too_wide(*each) for each in subclasses)
+            is_too_wide = any(self._may_be_too_wide(*each, how) for each in subclasses)
         except WrongTypeError:
             plain = self._dumped(validated_as_json(value, schema), how, strictly=False)
             is_too_wide = True
         if is_too_wide:
-            narrow(value, plain, schema.place, outermost_in([given, value]))
+            narrow(value, plain, schema.place, outermost_in([given, value]), how.edition)
         if how.purpose is Purpose.RESULT and schema.is_ambiguous and schema.reads_its_keys:
             self._check_members(given, plain)
         return plain
 
-    def _may_be_too_wide(self, subclass: type, declared: Record) -> bool:
-        return self._schema.has_serializers or needs_narrowing(subclass, declared)
+    def _may_be_too_wide(self, subclass: type, declared: Record, how: Writing) -> bool:
+        return self._schema.has_serializers or needs_narrowing(subclass, declared, how.edition)
 
     def write_unchecked(self, value: Value, how: Writing) -> Plain:
         """Return an instance in JSON's types, for a caller that reads it as a dict."""

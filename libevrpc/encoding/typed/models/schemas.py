@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cached_property, lru_cache
+from itertools import chain
 from typing import Any, Final
 
 import pydantic
@@ -13,10 +14,10 @@ from pydantic_core import SchemaSerializer, SchemaValidator, core_schema, to_jso
 
 from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.models.unset import MARK
-from libevrpc.encoding.typed.other_types import Plain, Value
+from libevrpc.encoding.typed.other_types import Plain, Value, pydantic_fields
 from libevrpc.encoding.typed.places import hints_in, place_of, records_in
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
-from libevrpc.encoding.typed.records import KEPT_MAX, record_of, records_among
+from libevrpc.encoding.typed.records import KEPT_MAX, Record, record_of, records_among
 
 Node = dict[str, Any]
 """One part of a core schema, by which Pydantic describes a type to its compiled code."""
@@ -140,10 +141,26 @@ class Schema:
                 raise WrongTypeError from None
             raise
 
+    def of_field(self, name: str) -> tuple[Node, Node]:
+        """Return the core schema of one field of this model, and the model's configuration.
+
+        It has the field's validators and constraints, but not the validators of the whole model.
+
+        Raises:
+            LookupError: the model makes its schema itself.
+        """
+        model = [each for each in self.nodes if each.get("cls") is self.hint][0]  # noqa: RUF015
+        inner = model
+        while inner["type"] != "model-fields":
+            inner = inner["schema"]
+        lists = (each["definitions"] for each in self.nodes if each["type"] == "definitions")
+        field = {"type": "definitions", "schema": inner["fields"][name]["schema"]}
+        return field | {"definitions": list(chain.from_iterable(lists))}, model.get("config", {})
+
     @cached_property
     def nodes(self) -> list[Node]:
         """All parts of Pydantic's core schema."""
-        return list(_nodes_in(self.adapter.core_schema))
+        return list(nodes_in(self.adapter.core_schema))
 
     @cached_property
     def is_reversible(self) -> bool:
@@ -246,7 +263,8 @@ def _passing_instances(schema: Any) -> Any:
     return core_schema.no_info_wrap_validator_function(validate_unless_instance, made, ref=ref)
 
 
-def _nodes_in(schema: object) -> Iterator[Node]:
+def nodes_in(schema: object) -> Iterator[Node]:
+    """Yield a core schema and all its parts, each once."""
     left = [schema]
     seen = set()
     for each in left:
@@ -270,6 +288,19 @@ def schema_of(hint: Hint) -> Schema:
 
 
 _kept_schema = lru_cache(maxsize=KEPT_MAX)(Schema)
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def schema_of_field(record: Record, name: str) -> Schema | None:
+    """Return the schema of a field's annotation; None if it has none outside of its model."""
+    try:
+        return Schema(pydantic_fields(record.kind)[name].rebuild_annotation())
+    except (
+        TypeError,
+        NameError,
+        pydantic.PydanticUserError,
+    ):  # it needs the configuration of its model
+        return None
 
 
 def failed_field(value: Value, error: Exception) -> UnfitError:

@@ -25,14 +25,15 @@ from libevrpc.encoding.typed.records import (
 )
 
 
-def sends_subclasses(declared: Record) -> bool:
+def sends_subclasses(declared: Record, edition: str) -> bool:
     """Return True if a subclass's fields are sent as extra fields, as 0.2.0 sent them."""
-    return declared.config.get("extra") == "allow" and Rule.SENDS_FIELDS_OF_SUBCLASSES.holds("0.3")
+    takes_extra_fields = declared.config.get("extra") == "allow"
+    return takes_extra_fields and Rule.SENDS_FIELDS_OF_SUBCLASSES.holds(edition)
 
 
-def needs_narrowing(kind: type, declared: Record) -> bool:
+def needs_narrowing(kind: type, declared: Record, edition: str) -> bool:
     """Return True if `narrow` changes the JSON of an instance of this subclass."""
-    return bool(_overridden(kind, declared)) or sends_subclasses(declared)
+    return bool(_overridden(kind, declared)) or sends_subclasses(declared, edition)
 
 
 @lru_cache(maxsize=KEPT_MAX)
@@ -74,7 +75,7 @@ def outermost_in(value: Value) -> set[int]:
     return seen
 
 
-def narrow(value: Value, data: Plain, place: Place, outermost: set[int]) -> None:
+def narrow(value: Value, data: Plain, place: Place, outermost: set[int], edition: str) -> None:
     """Correct the JSON of a value in place. Raises as `check_withheld`.
 
     Only the `outermost` objects hold fields back. A model decides how its own fields are written.
@@ -86,31 +87,31 @@ def narrow(value: Value, data: Plain, place: Place, outermost: set[int]) -> None
         _remove_own_fields(value, data, place)
     elif record and record.is_root_model:
         [(_, root)] = places_in(record)
-        narrow(value.root, data, root, outermost)
+        narrow(value.root, data, root, outermost, edition)
     elif record and isinstance(data, dict):
-        _narrow_object(value, data, record, outermost)
+        _narrow_object(value, data, record, outermost, edition)
     elif isinstance(value, Mapping) and isinstance(data, dict):
         for (key, each), written in zip(value.items(), data.values(), strict=False):
-            at(key, narrow, each, written, place.entry(key), outermost)
+            at(key, narrow, each, written, place.entry(key), outermost, edition)
     elif isinstance(value, list | tuple | set | frozenset):
         for index, pair in enumerate(zip(value, data, strict=False)):
-            at(index, narrow, *pair, place.item(index), outermost)
+            at(index, narrow, *pair, place.item(index), outermost, edition)
 
 
 def _narrow_object(
-    value: Value, data: dict[str, Plain], record: Record, outermost: set[int]
+    value: Value, data: dict[str, Plain], record: Record, outermost: set[int], edition: str
 ) -> None:
     for field, place in places_in(record):
         part = held(value, field.name, None)
         if field.serializers or record.has_model_serializer:  # they may reorder the items
             _remove_own_fields(part, data.get(field.key), place)
         else:
-            at(field.key, narrow, part, data.get(field.key), place, outermost)
+            at(field.key, narrow, part, data.get(field.key), place, outermost, edition)
     kind: Value = type(value)
     if kind is record.kind or not is_model(kind) or id(value) not in outermost:
         return
     _hold_back(value, data, record)
-    if sends_subclasses(record):
+    if sends_subclasses(record, edition):
         data |= schema_of(kind).dump(value, exclude=set(record.fields))
 
 

@@ -1,7 +1,8 @@
 """Carries which fields of a model were not set, although their values are sent.
 
 Usually such a field is left out. But the receiver cannot make the same value of a factory such as
-`uuid4`, and needs the tag of a union's member. Such a map begins with a *mark*:
+`uuid4`, needs the tag of a union's member, and may have other defaults than the sender, which is
+why edition 0.4 sends those too. Such a map begins with a *mark*:
 
     {"id": {"**unset": ["id"]}, "id": "5f0c...", "name": "Ada"}
 
@@ -14,16 +15,19 @@ from __future__ import annotations
 import contextlib
 import json
 from collections import deque
-from collections.abc import Hashable, Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Set
+from functools import lru_cache
 from typing import Final
 
 from libevrpc.encoding.typed.contents import found_at, held
 from libevrpc.encoding.typed.other_types import Plain, Value, is_model
-from libevrpc.encoding.typed.records import Field, Record, record_of
+from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 
 _KEY: Final = "**unset"
 MARK: Final = _KEY.encode()
 """A message without these bytes has no mark."""
+_CONTAINERS = frozenset({dict, list})
+_TEXT = frozenset({str})
 
 
 class _RepeatedKey(str):
@@ -46,10 +50,13 @@ def marked(data: dict[str, Plain], unset: list[str]) -> dict[str, Plain]:
 
 def names_in_mark(pairs: list[tuple[Plain, Plain]]) -> list[str]:
     """Return the names in the mark with which the pairs of a received map begin, if they do."""
-    match pairs:
-        case [(key, {"**unset": list(names), **rest}), (repeated, _), *_] if key == repeated:
-            if not rest and {str}.issuperset(map(type, names)):
-                return names
+    if len(pairs) < 2:
+        return []
+    key, mark = pairs[0]
+    if type(mark) is dict and len(mark) == 1 and key == pairs[1][0]:
+        names = mark.get(_KEY)
+        if type(names) is list and _TEXT.issuperset(map(type, names)):
+            return names
     return []
 
 
@@ -73,26 +80,60 @@ class Marks:
         Marks are mostly near the top. So this goes level by level, and ends at the last mark.
         """
         left = deque([(data, value)])
-        while left and self._found:
+        found = self._found
+        while left and found:
             data, value = left.popleft()
-            if not isinstance(data, dict | list):
+            if type(data) not in _CONTAINERS:
                 continue
-            record = record_of(type(value))
-            if record and record.is_root_model:
+            kind: type = type(value)
+            objects = _objects_of(kind)
+            if objects and objects.is_root_model:
                 left.append((data, value.root))
-            elif isinstance(data, list):
+            elif type(data) is list:
                 left += _items_of(data, value)
-            elif record:
-                self._apply_to_object(data, value, record)
-                left += _fields_of(data, value, record)
+            elif objects:
+                if mark := found.pop(id(data), None):
+                    objects.unset(value, mark[1])
+                if not _CONTAINERS.isdisjoint(map(type, data.values())):
+                    left += objects.fields_of(data, value)
             elif isinstance(value, Mapping):
                 left += _entries_of(data, value)
 
-    def _apply_to_object(self, data: dict[Plain, Plain], value: Value, record: Record) -> None:
-        _, names = self._found.pop(id(data), (data, []))
-        for name in record.fields.keys() & names:
-            if _may_be_unset(record.fields[name], held(value, name, None)):
-                getattr(value, "model_fields_set", set()).discard(name)
+
+class _Objects:
+    """Applies marks to the objects of one class. In edition 0.4, each of a long list has one."""
+
+    def __init__(self, record: Record) -> None:
+        self.is_root_model = record.is_root_model
+        self._is_model = is_model(record.kind)
+        self._fields = record.fields
+        self._paths = [(each.name, each.read_path) for each in record.fields.values()]
+
+    def unset(self, value: Value, names: list[str]) -> None:
+        """Let these fields of an object count as not set, as far as their values allow that."""
+        if not self._is_model:
+            return
+        parts = value.__dict__
+        fields_set = value.__pydantic_fields_set__
+        for name in names:
+            if field := self._fields.get(name):
+                part = parts.get(name)
+                if part is field.default or _may_be_unset(field, part):
+                    fields_set.discard(name)
+
+    def fields_of(self, data: dict[Plain, Plain], value: Value) -> Iterable[tuple[Plain, Value]]:
+        """Pair the parts of a received map that may hold marks with the fields of its object."""
+        for name, path in self._paths:
+            part = data.get(path[0])
+            if part and type(part) in _CONTAINERS:
+                yield found_at(data, path, None), held(value, name, None)
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def _objects_of(kind: type) -> _Objects | None:
+    if record := record_of(kind):
+        return _Objects(record)
+    return None
 
 
 def _may_be_unset(field: Field, value: Value) -> bool:
@@ -100,18 +141,11 @@ def _may_be_unset(field: Field, value: Value) -> bool:
 
     A handler may check `"is_admin" in user.model_fields_set`, which a mark must not get around.
     """
-    may_vary = field.factory is not None or not isinstance(field.default, Hashable)
+    may_vary = field.factory is not None or type(field.default).__hash__ is None
     return may_vary or field.is_default(value)
 
 
 # Each of these pairs the parts of a received container with the values that they have become.
-
-
-def _fields_of(data: Plain, value: Value, record: Record) -> Iterable[tuple[Plain, Value]]:
-    for field in record.fields.values():
-        part = found_at(data, field.read_path, None)
-        if isinstance(part, dict | list):
-            yield part, held(value, field.name, None)
 
 
 def _entries_of(data: Plain, value: Mapping[Value, Value]) -> Iterable[tuple[Plain, Value]]:

@@ -32,9 +32,12 @@ from libevrpc.encoding.typed.other_types import (
 from libevrpc.encoding.typed.places import Place, hints_in, is_validator, place_of
 from libevrpc.encoding.typed.problems import UnfitError, at, each_item
 from libevrpc.encoding.typed.records import Record, record_of
+from libevrpc.encoding.typed.writing import Purpose, Writing
 from libevrpc.errors import with_article
 
 Validate = Callable[[Value], Value]
+_FOR_VALIDATION = Writing(Purpose.ARGUMENT, False)
+"""What is written here stays in the server, so no edition's rules for arguments apply."""
 
 
 def validator_of(hint: Hint) -> Validate:
@@ -98,7 +101,7 @@ class _Validator:
         # JSON's rules take more: a date as text in a strict model, and a UUID in place of a text.
         if not holds(value, is_iterator):  # else the first try has used it up
             with contextlib.suppress(UnfitError):
-                plain = write_argument(value, self._schema, keeps_masks=True)
+                plain = write_argument(value, self._schema, _FOR_VALIDATION, keeps_masks=True)
                 if refusal.errors and all(_is_in(plain, each) for each in refusal.errors):
                     return self._schema.read_written(plain)
         raise refusal
@@ -207,4 +210,4 @@ def _is_in(plain: Plain, error: ErrorDetails) -> bool:
 
 def validated_as_json(value: Value, schema: Schema) -> Value:
     """Return a value with the types of its fields, unless validation would change it otherwise."""
-    return schema.read_written(write_argument(value, schema, keeps_masks=True))
+    return schema.read_written(write_argument(value, schema, _FOR_VALIDATION, keeps_masks=True))

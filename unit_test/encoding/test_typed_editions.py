@@ -1,0 +1,587 @@
+"""What a model in an argument sends depends on the edition of its sender."""
+
+import dataclasses
+import enum
+import json
+import math
+import os
+import random
+import subprocess
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import date
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, Literal
+from uuid import UUID, uuid4
+
+import numpy as np
+import pydantic
+import pytest
+from launch.process import ROOT
+from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, SecretStr, create_model
+
+import libevrpc
+from libevrpc import RpcClient, RpcError, testing
+from libevrpc.encoding import objects
+from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec
+from libevrpc.encoding.typed.models import arguments, dumping, fields
+from unit_test.support.codecs import BOTH, failing, one, passed
+from unit_test.support.models import in_dataclass, model_kind, state_of, within
+from unit_test.support.releases import python_with, unpacked
+from unit_test.support.typed import Card, Cash, Colour
+
+
+@pytest.fixture(params=["dumped", "by fields"])
+def both_ways(request, monkeypatch):
+    """Run a test with Pydantic's dump, and with the writing of each field."""
+    if request.param == "by fields":
+        for module in arguments, fields:
+            monkeypatch.setattr(module, "dumped", lambda *given: dumping.NOT_DUMPED)
+
+
+def crossed(own_hint, servers_hint, value, kind=MSGPACK, edition="0.4"):
+    """Return what the handler of a server with other classes gets."""
+    return Codec(servers_hint).decode(Codec(own_hint).in_edition(edition).encode(value, kind), kind)
+
+
+def message(hint, value, edition):
+    return Codec(hint).in_edition(edition).encode(value, JSON)
+
+
+def money(currency, base=BaseModel, **more):
+    return create_model("Money", __base__=base, amount=(int, ...), currency=(str, currency), **more)
+
+
+# -- edition 0.4: fields that were not set ----------------------------------------------------
+
+
+class Forbidding(BaseModel, extra="forbid", alias_generator=str.upper, populate_by_name=True):
+    pass
+
+
+class Frozen(BaseModel, frozen=True):
+    pass
+
+
+def in_model(hint, default=..., **config):
+    return (model := one(hint, default, **config)), lambda it: model(x=it), lambda it: it.x
+
+
+def in_class(decorator):
+    def around(hint):
+        kind = decorator(type("Box", (), {"__annotations__": {"x": hint}}))
+        return kind, kind, lambda it: it.x
+
+    return around
+
+
+def as_default(hint, make_field):
+    model = one(hint, make_field(hint(amount=500)))
+    return model, lambda _: model(), lambda it: it.x
+
+
+PLACES = {
+    "alone": lambda it: (it, lambda it: it, lambda it: it),
+    "list": lambda it: (list[it], lambda it: [it, it], lambda it: it[1]),
+    "dict": lambda it: (dict[int, it], lambda it: {1: it}, lambda it: it[1]),
+    "model": in_model,
+    "optional": lambda it: in_model(it | None, None),
+    "union": lambda it: (Card | it, lambda it: it, lambda it: it),
+    "union with bytes": lambda it: (list[it | bytes], lambda it: [it], lambda it: it[0]),
+    "union in a model": lambda it: in_model(Cash | it | int),
+    "root model": lambda it: (pydantic.RootModel[it], pydantic.RootModel[it], lambda it: it.root),
+    "dataclass": in_class(dataclasses.dataclass),
+    "dataclass of Pydantic": in_class(pydantic.dataclasses.dataclass),
+    "default instance": lambda it: as_default(it, lambda value: value),
+    "factory": lambda it: as_default(it, lambda value: Field(default_factory=lambda: value)),
+}
+
+
+@BOTH
+@pytest.mark.usefixtures("both_ways")
+@pytest.mark.parametrize("base", [BaseModel, Forbidding, Frozen])
+@pytest.mark.parametrize("place", PLACES)
+def test_the_callers_default_arrives_and_is_set_only_if_it_differs(place, base, kind):
+    yen = money("JPY", base)
+    hint, around, _ = PLACES[place](yen)
+    value = around(yen(amount=500))
+    assert state_of(passed(hint, value, kind, "0.4")) == state_of(value)
+    servers_hint, _, inner = PLACES[place](money("USD", base))
+    found = inner(crossed(hint, servers_hint, value, kind))
+    assert (found.currency, found.model_fields_set) == ("JPY", {"amount", "currency"})
+
+
+def test_a_dict_and_the_default_edition_leave_the_default_to_the_server():
+    yen, dollars = money("JPY"), money("USD")
+    assert crossed(yen, dollars, {"amount": 500}).currency == "USD"
+    assert crossed(yen, dollars, yen(amount=500), edition="0.3").currency == "USD"
+
+
+def asks_for_amount(value, info):
+    return value if info.data["amount"] else None
+
+
+@BOTH
+@pytest.mark.usefixtures("both_ways")
+@pytest.mark.parametrize(
+    ("hint", "default", "other"),
+    [
+        (int | None, None, 1),
+        (Colour, Colour.RED, Colour.BLUE),
+        (date, date.min, date.max),
+        (Decimal, Decimal("1.50"), Decimal(2)),
+        (list[str], ["a"], ["b"]),
+        (list[str], Field(default_factory=list), ["b"]),
+        (SecretStr, SecretStr("a"), SecretStr("b")),
+        (pydantic.Base64Bytes, b"\xff", b""),
+        (Annotated[str, PlainSerializer(lambda _: "***")], "a", "b"),
+        (Annotated[str, AfterValidator(str.upper)], "A", "B"),
+        (Annotated[str, AfterValidator(asks_for_amount)], "a", "b"),
+        (int, Field(1, validation_alias="y"), Field(2, validation_alias="y")),
+    ],
+)
+def test_each_kind_of_default_arrives(hint, default, other, kind):
+    own = money("JPY", x=(hint, default))
+    value = own(amount=500)
+    assert state_of(passed(own, value, kind, "0.4")) == state_of(value)
+    assert crossed(own, money("USD", x=(hint, other)), value, kind).x == value.x
+
+
+class Shade(enum.StrEnum):
+    DARK = "dark"
+
+
+class ByValue(BaseModel, use_enum_values=True, arbitrary_types_allowed=True):
+    pass
+
+
+class Store(BaseModel):
+    size: int = None
+
+
+class LocalStore(Store):
+    path: str = "a"
+
+
+class Limit(BaseModel):
+    most: float = 0.0
+
+
+UNFIT = {
+    "None": (int, None),
+    "constraint": (str, Field("", min_length=1)),
+    "int for float": (float, 0),
+    "text for path": (Path, "a"),
+    "tuple for list": (Sequence[int], ()),
+    "validated": (float, Field(0, validate_default=True)),
+    "member by value": (Shade, Shade.DARK),
+    "sentinel": (Any, enum.Enum("Missing", "IT").IT),
+    "function": (Any, abs),
+    "tuple under Any": (Any, (1, 2)),
+    "model under Any": (Any, Store()),
+    "subclass": (Store, LocalStore()),
+    "within an instance": (Store, Store()),
+    "binary": (bytes, b"\xff"),
+    "infinity": (float, math.inf),
+    "infinity in an instance": (Limit, Limit(most=math.inf)),
+    "long integer": (int, 2**70),
+    "changed": (Annotated[int, AfterValidator(lambda x: x + 1)], 1),
+    "crash": (Annotated[str | None, AfterValidator(lambda text: text.lower())], None),
+    "crash with info": (Annotated[str | None, AfterValidator(lambda x, info: x.lower())], None),
+    "int with info": (Annotated[float, AfterValidator(asks_for_amount)], 0),
+    "member with info": (Annotated[Shade, AfterValidator(asks_for_amount)], Shade.DARK),
+}
+
+
+@BOTH
+@pytest.mark.usefixtures("both_ways")
+@pytest.mark.parametrize("name", UNFIT)
+def test_a_default_that_cannot_travel_keeps_no_other_from_it(name, kind):
+    own = money("JPY", ByValue, x=UNFIT[name])
+    value = own(amount=500)
+    assert state_of(passed(own, value, kind, "0.4")) == state_of(value)
+    assert crossed(own, money("USD", ByValue, x=UNFIT[name]), value, kind).currency == "JPY"
+
+
+def test_a_default_that_only_json_lacks_travels_in_msgpack():
+    own = one(float, math.inf)
+    assert crossed(own, one(float, 1.0), own()).x == math.inf
+
+
+def test_a_default_that_is_an_iterator_is_not_used_up():
+    model = money("JPY", x=(Iterable[int], iter([1])))
+    passed(model, model(amount=1, x=[2]), edition="0.4")
+    assert list(model(amount=1).x) == [1]
+
+
+class Exclusive(BaseModel):
+    """Its validator refuses a field that is given, even with its default."""
+
+    key: pydantic.Base64Bytes = b""
+    by_id: int | None = None
+    by_name: str | None = None
+
+    @pydantic.model_validator(mode="after")
+    def check(self):
+        assert not {"by_id", "by_name"} <= self.model_fields_set
+        return self
+
+
+class Wrapped(BaseModel):
+    @pydantic.model_serializer(mode="wrap")
+    def wrap(self, write):
+        return {"data": write(self)}
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def unwrap(cls, given):
+        return given["data"]
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("base", "given"),
+    [(Exclusive, {"amount": 5, "by_id": 1, "key": "/w=="}), (Wrapped, {"data": {"amount": 5}})],
+)
+def test_code_of_the_whole_model_keeps_no_default_from_travelling(base, given, kind):
+    value = (own := money("JPY", base))(**given)
+    assert state_of(passed(own, value, kind, "0.4")) == state_of(value)
+    assert crossed(own, money("USD", base), value, kind).currency == "JPY"
+
+
+def test_defaults_travel_beside_a_field_that_is_cleaned_up():
+    stripped = Annotated[str, AfterValidator(str.strip)]
+    own = money("JPY", x=(stripped, ""))
+    (value := own(amount=500)).x = " a "
+    found = crossed(own, money("USD", x=(stripped, "")), value)
+    assert (found.currency, found.x) == ("JPY", "a")
+
+
+def test_no_field_becomes_set_where_no_mark_arrives():
+    yen = money("JPY")
+    lazy, text = one(Iterable[yen]), one(pydantic.Json[yen])
+    [found] = passed(lazy, lazy(x=[yen(amount=1)]), edition="0.4").x
+    assert found.model_fields_set == {"amount"}
+    assert passed(text, text(x='{"amount": 1}'), edition="0.4").x.model_fields_set == {"amount"}
+
+
+@pytest.mark.usefixtures("both_ways")
+def test_a_default_that_was_changed_in_place_arrives():
+    model = create_model("Both", tags=(list[str], []), price=(yen := money("JPY"), yen(amount=1)))
+    (value := model()).price.currency = "JPY"
+    assert state_of(passed(model, value, edition="0.4")) == state_of(value)
+    value.tags.append("a")
+    assert state_of(passed(model, value, edition="0.4")) == state_of(value)
+
+
+@pytest.mark.parametrize("name", ["None", "int for float", "crash", "within an instance"])
+def test_usual_defaults_are_left_to_pydantic(name, monkeypatch):
+    monkeypatch.delattr(fields.FieldWriter, "write")
+    model = money("JPY", x=UNFIT[name], card=(Card, Field(default_factory=Card)))
+    assert b"JPY" in message(list[model], [model(amount=1)], "0.4")
+
+
+def without_excluded(value):
+    """Return `state_of` a value, without the fields that stay with the caller."""
+    match value:
+        case (type() as kind, dict(parts), set(names), extra):
+            own = kind.model_fields
+            kept = {name for name in own if own[name].exclude and not own[name].is_required()}
+            parts = {name: each for name, each in parts.items() if name not in kept}
+            return kind, without_excluded(parts), names - kept, extra
+        case dict():
+            return {key: without_excluded(each) for key, each in value.items()}
+        case list() | tuple():
+            return list(map(without_excluded, value))
+    return value
+
+
+@pytest.mark.usefixtures("both_ways")
+@pytest.mark.parametrize("seeds", [range(n, n + 40) for n in (0, 40)])
+def test_seeded_models_arrive_with_their_values_and_set_fields(seeds):
+    for rng in map(random.Random, seeds):
+        kind = model_kind(rng, 2)
+        hint, make = rng.choice([kind, within(rng, kind), in_dataclass(kind)])
+        found = passed(hint, value := make(rng), rng.choice([MSGPACK, JSON]), "0.4")
+        assert without_excluded(state_of(found)) == without_excluded(state_of(value))
+
+
+# -- edition 0.4: excluded fields -------------------------------------------------------------
+
+
+class Login(BaseModel):
+    user: str = Field(exclude=True)
+    password: str = Field("", exclude=True)
+    session: UUID = Field(default_factory=uuid4, exclude=True)
+
+
+@pydantic.dataclasses.dataclass
+class Account:
+    password: str = Field("", exclude=True)
+
+
+@BOTH
+@pytest.mark.parametrize(
+    "place", [each for each in PLACES if each not in ("default instance", "factory")]
+)
+def test_an_excluded_field_with_a_default_stays_with_the_caller(place, kind):
+    hint, around, inner = PLACES[place](Login)
+    login = Login(user="ada", password="private")
+    found = inner(passed(hint, around(login), kind, "0.4"))
+    assert (found.user, found.password, found.model_fields_set) == ("ada", "", {"user"})
+    assert found.session != login.session
+    assert inner(passed(hint, around(login), kind)) == login
+
+
+def test_an_excluded_field_stays_whichever_class_excludes_it():
+    public = one(str, "")
+    private = create_model("Private", __base__=public, x=(str, Field("", exclude=True)))
+    holder = dataclasses.make_dataclass("Holder", [("it", private)])
+    for hint, value in (
+        (public, private(x="private")),
+        (Account, it := Account("private")),
+        (Any, it),
+    ):
+        assert b"private" not in message(hint, value, "0.4")
+        assert b"private" in message(hint, value, "0.3")
+    for value in it, private(x="private"), holder(private(x="private")):
+        for kind in MSGPACK, JSON:
+            assert b"private" not in objects.encode_arguments((value,), {}, kind, "0.4")
+            assert b"private" in objects.encode_arguments((value,), {}, kind)
+    assert crossed(private, public, private()).model_fields_set == set()
+    required = one(str)
+    hidden = create_model("Hidden", __base__=required, x=(str, Field("", exclude=True)))
+    assert passed(required, hidden(x="a"), edition="0.4").x == "a"
+
+
+@pytest.mark.parametrize("edition", ["0.2", "0.4"])
+def test_the_dump_of_a_base_class_is_no_last_resort(edition):
+    public = money("JPY", x=(Annotated[str, AfterValidator(str.strip)], ""))
+    private = create_model("Private", __base__=public, currency=(str, Field("", exclude=True)))
+    (value := private(amount=1, currency="private")).x = "a" if edition == "0.2" else " a "
+    assert b"private" not in message(public, value, edition)
+
+
+def test_an_excluded_tag_still_chooses_its_class():
+    cheque = create_model("Cheque", kind=(Literal["cheque"], Field("cheque", exclude=True)))
+    hint = Annotated[Cash | cheque, Field(discriminator="kind")]
+    assert passed(hint, cheque(), edition="0.4") == cheque()
+
+
+def test_a_result_follows_no_rule_for_arguments():
+    model = one(date, strict=True)
+    login = create_model(
+        "Visit", __base__=model, key=(SecretStr, ...), y=(int, Field(0, exclude=True))
+    )
+    value = login.model_construct(x="0001-01-01", key=SecretStr("a"), y=1)
+    for edition in "0.2", "0.3", "0.4":
+        sent = Codec(login, "it", 2002).in_edition(edition).encode_checked(value, JSON)
+        assert json.loads(sent) == {"x": "0001-01-01", "key": "**********"}
+    assert b"private" in Codec(Any, "", 2002).in_edition("0.4").encode_checked(
+        Account("private"), JSON
+    )
+
+
+# -- edition 0.2 ------------------------------------------------------------------------------
+
+
+class Customer(BaseModel):
+    card: str
+    key: SecretStr
+    password: str = Field("", exclude=True)
+    lock: Any = Field(default_factory=threading.Lock, exclude=True)
+    id: UUID = Field(default_factory=uuid4)
+    name: str = Field("", validation_alias="fullName")
+    town: str = "Kyoto"
+    age: int = None
+
+    @pydantic.field_serializer("card")
+    def mask(self, card):
+        return "****" + card[-2:]
+
+
+CUSTOMER = Customer(card="private 42", key="private", password="private", fullName="Ada")
+
+
+@BOTH
+@pytest.mark.parametrize(
+    "place", [each for each in PLACES if each not in ("default instance", "factory")]
+)
+def test_edition_0_2_sends_a_model_as_its_own_json(place, kind):
+    hint, around, inner = PLACES[place](Customer)
+    assert b"private" not in message(hint, around(CUSTOMER), "0.2")
+    found = inner(passed(hint, around(CUSTOMER), kind, "0.2"))
+    assert (found.card, found.key, found.password) == ("****42", SecretStr("**********"), "")
+    assert (found.id, found.name) == (CUSTOMER.id, "Ada")
+    assert found.model_fields_set == {"card", "key", "name"}
+
+
+def test_edition_0_2_masks_without_an_annotation_and_by_a_subclass():
+    public = create_model("Public", card=(str, ...))
+    masked = Annotated[str, PlainSerializer(lambda _: "***")]
+    private = create_model("Private", __base__=public, card=(masked, ...), more=(str, "private"))
+    for hint, value in (
+        (Any, [CUSTOMER]),
+        (public, private(card="private")),
+        (Account, Account("private")),
+    ):
+        assert b"private" not in message(hint, value, "0.2")
+    assert b"private" not in objects.encode_arguments((CUSTOMER,), {}, JSON, "0.2")
+    assert passed(SecretStr, SecretStr("a"), edition="0.2") == SecretStr("a")
+
+
+def test_edition_0_2_leaves_out_unset_defaults_for_a_server_without_marks():
+    assert b"town" not in message(Customer, CUSTOMER, "0.2")
+
+
+def test_edition_0_2_marks_no_model_that_a_serializer_has_moved():
+    model = one(Annotated[list[Store], PlainSerializer(lambda all: all[::-1], list[Store])])
+    found = passed(model, model(x=[Store(size=2), Store(size=1)]), edition="0.2")
+    assert [each.size for each in found.x] == [1, 2]
+    sent = message(model, model(x=[Store(), Store(size=1)]), "0.2")
+    assert json.loads(sent)["x"][0] == {"size": 1}
+
+
+def test_the_variable_does_not_turn_on_own_json(monkeypatch):
+    monkeypatch.setenv("LIBEVRPC_COMPAT", "0.2")
+    assert passed(Customer, CUSTOMER).card == "private 42"
+
+
+@dataclasses.dataclass
+class Halved:
+    total: int
+
+    def __post_init__(self):
+        self.total //= 2
+
+
+Counted = one(Annotated[int, AfterValidator(lambda x: x + 1)])
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "changed"),
+    [
+        (Counted, Counted(x=0), Counted(x=1)),
+        (Halved, Halved(8), Halved(4)),
+        (bytes | str | Path, Path("é"), "é"),
+    ],
+)
+def test_only_edition_0_2_lets_an_argument_arrive_changed(hint, value, changed):
+    assert passed(hint, value, JSON, "0.2") == changed
+    for edition in "0.3", "0.4":
+        with failing("it"):
+            passed(hint, value, JSON, edition)
+
+
+def test_the_edition_holds_for_an_argument_with_borrowed_arrays():
+    yen = money("JPY")
+    codec = Codec(tuple[np.ndarray, yen]).in_edition("0.4")
+    assert b"JPY" in bytes(codec.lend((np.ones(100_000), yen(amount=1))))
+
+
+# -- clients and servers ----------------------------------------------------------------------
+
+
+Yen = money("JPY", note=(str, Field("", exclude=True)))
+Dollars = money("USD", note=(str, Field("", exclude=True)))
+Open = one(int, extra="allow")
+Longer = create_model("Longer", __base__=Open, y=(int, 5))
+
+
+@libevrpc.service(name="EditionBank")
+class Bank:
+    def pay(self, it: Dollars) -> str:
+        return f"{it.currency} {it.note}"
+
+    def pay_all(self, items: Iterator[Dollars]) -> list[str]:
+        return list(map(self.pay, items))
+
+    def halved(self, it: Halved) -> int:
+        return it.total
+
+    def extra(self, it: Open) -> dict[str, int]:
+        return it.model_extra
+
+    def longer(self) -> Open:
+        return Longer(x=1)
+
+
+@libevrpc.service(name="EditionBank")
+class OldBank:
+    def pay(self, it: Yen) -> str: ...
+
+    def pay_all(self, items: Iterator[Yen]) -> list[str]: ...
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+def test_each_client_of_a_process_follows_its_own_edition(wire):
+    value = Yen(amount=500, note="a")
+    with testing.serve(Bank()) as served:
+        for edition, seen in [("0.4", "JPY "), ("0.3", "USD a"), ("0.2", "USD ")] * 2:
+            with RpcClient(served.address, wire=wire, edition=edition) as client:
+                assert client.proxy(OldBank).pay(value) == seen
+                assert client.proxy(OldBank).pay_all(iter([value])) == [seen]
+                assert client.call("EditionBank.pay", value) == "JPY" + seen[3:]
+                extra = client.proxy(Bank).extra(Longer(x=1))
+                assert extra == ({"y": 5} if edition == "0.2" else {})
+                if edition == "0.2":
+                    assert client.call("EditionBank.halved", Halved(8)) == 2
+                else:
+                    with pytest.raises(RpcError, match="would arrive changed"):
+                        client.call("EditionBank.halved", Halved(8))
+
+
+@pytest.mark.live
+def test_each_server_of_a_process_follows_its_own_edition():
+    with testing.serve(Bank(), edition="0.2") as old, testing.serve(Bank()) as usual:
+        assert old.client.call("EditionBank.longer") == {"x": 1, "y": 5}
+        assert usual.client.call("EditionBank.longer") == {"x": 1}
+
+
+RELEASED_SERVER = """
+import sys, libevrpc, pydantic
+
+class Money(pydantic.BaseModel, extra="forbid"):
+    amount: int
+    currency: str = "USD"
+    is_final: bool = False
+    rate: float = 0
+    size: int = None
+
+class Bill(pydantic.BaseModel):
+    lines: list[Money]
+    tip: Money = Money(amount=0)
+
+@libevrpc.service
+class Bills:
+    def pay(self, bill: Bill) -> list[list[str]]:
+        each = [[it.currency, *sorted(it.model_fields_set)] for it in (*bill.lines, bill.tip)]
+        return [sorted(bill.model_fields_set), *each]
+
+if __name__ == "__main__":
+    server = libevrpc.RpcServer("127.0.0.1:0", drain_s=0)
+    server.add_object(Bills())
+    with server:
+        print(libevrpc.__version__, hasattr(server.settings, "edition"), server.address, flush=True)
+        sys.stdin.read()
+"""
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_a_server_of_0_3_0_gets_the_values_and_the_set_fields(tmp_path):
+    own = {"__name__": __name__}
+    exec(RELEASED_SERVER.replace("USD", "JPY"), own)
+    bill = own["Bill"](lines=[own["Money"](amount=500)])
+    python, variables = python_with(unpacked("93a85fa3", tmp_path), ROOT)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    command = [*python, "-c", RELEASED_SERVER]
+    with subprocess.Popen(command, env=os.environ | variables, **pipes) as server:
+        version, has_editions, address = server.stdout.readline().split()
+        assert (version, has_editions) == ("0.3.0", "False")
+        with RpcClient(address, edition="0.4") as client:
+            for kind in MSGPACK, JSON:
+                found = client.proxy(own["Bills"], content_type=kind).pay(bill)
+                assert found == [["lines"], *[["JPY", "amount", "currency"]] * 2]
