@@ -77,10 +77,10 @@ def token_file(tmp_path):
     return str(path)
 
 
-def over_http1(address, path, body=None):
+def over_http1(address, path, body=None, content_type="application/json"):
     """Return True if a request succeeds."""
     with contextlib.closing(http.client.HTTPConnection(address, timeout=WAIT_S)) as connection:
-        headers = {"content-type": "application/json"}
+        headers = {"content-type": content_type}
         with contextlib.suppress(ConnectionError, http.client.HTTPException):
             connection.request("GET" if body is None else "POST", path, body, headers)
             return connection.getresponse().status == 200
@@ -138,6 +138,7 @@ def answered(site):
     assert (b"in_flight" in over_http2(address, "/status")) == ("/status" in found)
     if over_http1(address, METHOD, b"{}"):
         found.add("json")
+    assert over_http1(address, METHOD, b"", "application/x-protobuf") == ("json" in found)
     assert (b"SERVING" in over_http2(address, METHOD, b"{}")) == ("json" in found)
     if b"SERVING" in over_http2(address, METHOD, b"\0\0\0\0\2{}", "application/grpc+json"):
         found.add("grpc+json")
@@ -181,7 +182,7 @@ def test_a_server_that_is_not_installed_answers_everything_in_edition_0_4(start,
         ({"wires": "prpc"}, {*PRPC_CALLS, "Describe", "grpc+json"}),
         ({"wires": "mprpc"}, {"mprpc", "grpc+json"}),
         ({"wires": "all"}, ALL_WIRES),
-        ({"cors_origins": "https://shop.example"}, JSON),
+        ({"cors_origins": "https://app.example.com"}, JSON),
         ({"admins": "ops"}, {"Ping"}),
         ({"registry": "center://{unused}"}, PRPC_CALLS),
     ],

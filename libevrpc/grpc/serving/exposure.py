@@ -86,7 +86,7 @@ class Exposure:
             f" set {EDITION_VARIABLE}=0.4 to serve only gRPC and what your settings ask for"
         )
         if log.isEnabledFor(logging.WARNING) and _logs_to_standard_output():
-            print(text, file=sys.stderr)  # Others may parse the output of an unchanged program.
+            sys.stderr.write(f"{text}\n")  # Others may parse the output of an unchanged program.
         else:
             log.warning("%s", text)
 
