@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from libevrpc.balancing.balancers import Balancer, EndpointState
     from libevrpc.call.batched import batched
     from libevrpc.call.hooks import lifespan, on_start, on_stop
-    from libevrpc.call.interception import Call
+    from libevrpc.call.interception import Call, converter
     from libevrpc.call.scope import detached
     from libevrpc.call.service import service
     from libevrpc.call.stream import Stream
@@ -97,6 +97,7 @@ __all__ = [
     "__version__",
     "as_blocking",
     "batched",
+    "converter",
     "current_controller",
     "detached",
     "inline",
@@ -139,6 +140,7 @@ _MODULES = {
     "StubMethod": "client.stubs",
     "as_blocking": "client.proxy",
     "batched": "call.batched",
+    "converter": "call.interception",
     "current_controller": "server.calls.call",
     "detached": "call.scope",
     "inline": "server.services.services",

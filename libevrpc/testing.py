@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, Self
 
 from libevrpc import aio
-from libevrpc.call.interception import Call, Chain, Interceptor
+from libevrpc.call.interception import Call, Interceptor, converter
 from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import ServerStream
 from libevrpc.client.client import RpcClient
@@ -22,7 +22,7 @@ from libevrpc.config.settings import ClientSettings, ServerSettings, Settings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, UsageError
 from libevrpc.protocols.events import Head, Request
 from libevrpc.server.calls.authentication import PeerCredentials
-from libevrpc.server.calls.chain import compose
+from libevrpc.server.calls.chain import ServerChain
 from libevrpc.server.calls.controller import EndHooks, ServerController
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.parts import ServerParts
@@ -201,11 +201,12 @@ class _FaultInjector:
         with self._parts.state.change_lock:
             if policy.gate is None:
                 policy.gate = self._refusal
-                policy.chain = Chain(
-                    [*policy.chain.interceptors, lambda call: _Delay(call, self.faults)]
-                )
+                # As a converter, it is innermost, and the server checks no reply for it.
+                delay = converter(lambda call: _Delay(call, self.faults))
+                edition = self._parts.server.settings.edition
+                policy.chain = ServerChain([*policy.chain.interceptors, delay], edition)
                 for entry in self._parts.services.entries():
-                    entry.around = compose(entry, policy.chain)
+                    entry.around = policy.chain.compose(entry)
                     policy.update_shortcut(entry)
 
     def _refusal(self, entry: MethodEntry, close: Callable[[str], None]) -> RpcError | None:

@@ -11,7 +11,8 @@ An interceptor takes a `Call` and yields once, where the call happens::
 
 It does not make the call itself, so the same function fits blocking calls, futures, coroutines and
 streams. One that does not yield only runs before; it may also return a context manager. On a
-client, one that yields again repeats a unary call.
+client, one that yields again repeats a unary call. One that converts results has the mark
+`converter`, and runs innermost.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from functools import partial
 from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar, cast
 
 from libevrpc.errors import UsageError
 from libevrpc.native import accelerated
@@ -29,6 +30,8 @@ Interceptor = Callable[["Call"], object]
 REPEATS_MAX = 16
 """How often the interceptors may repeat one call."""
 _Check = Callable[[], None] | None
+_Marked = TypeVar("_Marked", bound=Callable[..., Any])
+_CONVERTER_MARK = "__evrpc_converter__"
 _DONE = object()
 _GENERATORS = GeneratorType, AsyncGeneratorType
 
@@ -120,6 +123,30 @@ class Call:
         self.answered = True
 
 
+def converter(interceptor: _Marked) -> _Marked:
+    """Mark an interceptor that converts or changes results.
+
+    It runs inside all unmarked interceptors, wherever it stands in the list. On a server, it gets
+    the handler's result before that is checked and encoded, so it must not commit a transaction.
+
+    Args:
+        interceptor: a function, a callable object, or the class of such objects.
+    """
+    try:
+        setattr(interceptor, _CONVERTER_MARK, True)
+    except AttributeError:  # a bound method, or an object with slots
+        return converter(cast(_Marked, partial(interceptor)))
+    return interceptor
+
+
+def _is_converter(interceptor: Any) -> bool:
+    """Return True if the mark is on an interceptor, its `__call__`, or the function it binds."""
+    for each in (interceptor, type(interceptor).__call__):
+        if getattr(each, _CONVERTER_MARK, None) is True:  # a mock has every attribute
+            return True
+    return isinstance(interceptor, partial) and _is_converter(interceptor.func)
+
+
 def is_async(function: Callable[..., Any]) -> bool:
     """Return whether a function, the one that it wraps, or an object's `__call__` is async."""
     return any(
@@ -156,20 +183,23 @@ class Chain:
     driven directly: with contextlib, an interceptor that only yields cost as much as the call.
 
     Attributes:
+        interceptors: those with the mark `converter` come last, from the index `first_converter`.
         never_waits: all are plain generators, so an async call needs only `enter` and `leave`.
 
     Raises:
         UsageError: they are not a list of functions.
     """
 
-    __slots__ = ("interceptors", "is_async", "never_waits")
+    __slots__ = ("first_converter", "interceptors", "is_async", "never_waits")
 
     def __init__(self, interceptors: Iterable[Interceptor]) -> None:
         given: Any = interceptors
         given = given if isinstance(given, Iterable) else [None]
-        self.interceptors: tuple[Interceptor, ...] = tuple(given)
-        if not all(map(callable, self.interceptors)):
+        given = tuple(given)
+        if not all(map(callable, given)):
             raise UsageError("argument interceptors: must be a list of functions that take a call")
+        self.interceptors: tuple[Interceptor, ...] = tuple(sorted(given, key=_is_converter))
+        self.first_converter = len(given) - sum(map(_is_converter, given))
         self.is_async = any(map(is_async, self.interceptors))
         self.never_waits = all(map(_always_makes_generator, self.interceptors))
 

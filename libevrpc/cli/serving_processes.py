@@ -11,16 +11,16 @@ from collections.abc import Callable
 from typing import Any
 
 from libevrpc.cli.serving import explains_itself, load_beside_probes, load_watched, open_probes, run
+from libevrpc.compat import Rule
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.server.hooks import StartInterrupted
 from libevrpc.server.processes import spawner
 from libevrpc.server.processes.child import Parent
 from libevrpc.server.processes.child_exit import limit_exit
-from libevrpc.server.processes.fork_safety import cannot_stay_in_parent, why_fork_is_unsafe
+from libevrpc.server.processes.fork_safety import why_fork_is_refused
 from libevrpc.server.processes.index import set_process_index
-from libevrpc.server.processes.launch import Served
-from libevrpc.server.processes.libraries import Libraries
+from libevrpc.server.processes.launch import Libraries, Served
 from libevrpc.server.processes.parent_restart import restart_as_parent, take_handover
 from libevrpc.server.server import RpcServer, parts_of
 
@@ -38,46 +38,72 @@ def serve(
     load: Callable[[], RpcServer],
     make_empty: Callable[[dict[str, Any]], RpcServer],
     settings: ServerSettings,
-    start_method: str,
+    start_method: str | None,
 ) -> None:
     """Serve until SIGTERM or SIGINT.
 
     Args:
         load, settings: see `load_beside_probes`.
         make_empty: returns a server without services, with these further settings.
+        start_method: None leaves it to the edition.
     """
     handover = take_handover()
     command = spawner.Command()
     if handover is not None and os.path.isdir(handover.folder):
         os.chdir(handover.folder)
-    libraries = Libraries()
-    is_spawning = handover is not None or (start_method == "spawn" and settings.processes > 1)
+    spawns = handover is not None or _is_spawn(start_method, settings)
+    skips_import = handover is not None or (spawns and settings.processes > 1)
     with contextlib.ExitStack() as stack:
-        if is_spawning:
+        libraries = None
+        if skips_import:
             server = make_empty(handover.settings if handover else {})
             probes = open_probes(stack, server.settings, handover.probe_fds if handover else [])
             parts_of(server).lifecycle.probes = probes
+        elif spawns:
+            server, probes = load_beside_probes(stack, load, settings)
         else:
+            from libevrpc.server.guesses import libraries as watcher
+
+            libraries = watcher.Libraries()
             with libraries.watching():
                 server, probes = load_beside_probes(stack, load, settings)
         parts = parts_of(server)
         if server.settings.processes > 1 and not parts.state.has_started:
-            if not is_spawning and _must_spawn(start_method, libraries):
-                is_spawning = True
+            # A program that brings its own server may give that another edition.
+            spawns = spawns or _is_spawn(start_method, server.settings)
+            if libraries and not spawns and _may_fork(start_method, server.settings, libraries):
+                parts.start_plan = libraries
+            else:
                 # If the import has pinned this process to some cores, children must not inherit it.
                 os.sched_setaffinity(0, command.cores)
-                if start_method == "spawn" or cannot_stay_in_parent():
+                # After a guess, the program stays if it can: it may have set up the parent's log.
+                if not skips_import and (spawns or why_fork_is_refused()):
                     restart_as_parent(command, parts, probes.descriptors if probes else [])
-            parts.start_plan = command if is_spawning else libraries
+                parts.start_plan = command
             _restart_on_sighup(server)
         run(server)
 
 
-def _must_spawn(start_method: str, libraries: Libraries) -> bool:
-    if start_method == "auto" and (reason := why_fork_is_unsafe(libraries.idle_threads)):
-        log.warning(_SPAWNING, reason)
-        return True
+def _is_spawn(start_method: str | None, settings: ServerSettings) -> bool:
+    """Return True if the flag or the edition asks for spawned processes."""
+    if start_method is None:
+        return Rule.SERVE_SPAWNS.holds(settings.edition)
     return start_method == "spawn"
+
+
+def _may_fork(start_method: str | None, settings: ServerSettings, libraries: Libraries) -> bool:
+    """Return True if the imported program is to be forked; otherwise log why it is not."""
+    from libevrpc.server.guesses.start_method import why_fork_is_unsafe
+
+    if start_method == "fork":
+        return True
+    if start_method is None and Rule.SERVE_FORKS.holds(settings.edition):
+        reason = why_fork_is_refused()
+    else:
+        reason = why_fork_is_unsafe(libraries.idle_threads)
+    if reason:
+        log.warning(_SPAWNING, reason)
+    return not reason
 
 
 def _restart_on_sighup(server: RpcServer) -> None:
@@ -160,5 +186,6 @@ def _check_settings(settings: ServerSettings, inheritance: spawner.Inheritance) 
         if (own := repr(getattr(settings, name))) != parents:
             raise ConfigError(
                 f"it has {name} = {own}, and its parent has {parents}. Start the server anew to"
-                " change this setting; if the program sets it, leave out --start-method spawn"
+                " change this setting. If the program sets it, let the program set processes too,"
+                " or pass --start-method auto"
             )

@@ -113,6 +113,7 @@ class PoolThread:
             after_turn,
             lambda: self.calls.calls,
             settings.asyncio_reads,
+            "asyncio_reads" in settings.given_names(),
         )
         self.calls: CallHost = CallHost(
             settings, methods, policy, self.loop, self._executors, CallHistory()

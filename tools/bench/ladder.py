@@ -6,6 +6,7 @@
     make ladder ARGS="--rungs grpc"         # gRPC: ours, the drop-ins, grpcio, grpc.aio, grpclib
     make ladder ARGS="--rungs typed"        # a typed service beside FastAPI with httpx
     make ladder ARGS="--rungs pydantic"     # only its Pydantic order of 200 lines
+    make ladder ARGS="--rungs rows-interceptor"    # a long reply, with and without an interceptor
     make ladder ARGS="--bytes 1048576"      # messages of 1 MiB
     make ladder ARGS="--rungs streams"      # a gRPC stream among 500 and among 5,000 open ones
     make ladder ARGS="--rungs channels"     # a new channel for each call, beside grpcio's
@@ -20,7 +21,7 @@ whatever `--bytes` is.
 
 Only the servers tune malloc for long messages. LIBEVRPC_CLIENT_KEEP_FREED_BYTES=64MiB tunes the
 client too, and LIBEVRPC_SERVER_KEEP_FREED_BYTES=0 leaves the servers untuned.
-Other settings come from the environment too, such as LIBEVRPC_SERVER_ASYNCIO_READS=true.
+Other settings come from the environment too, such as LIBEVRPC_EDITION=0.4.
 To measure another checkout, build its C extension, and put its absolute path on PYTHONPATH.
 
 Processor time is user and system time of all threads. The rungs take turns, and a ratio is the

@@ -76,6 +76,7 @@ class Rung:
         return feature in self.features.split()
 
 
+ROWS = 5000
 ALL = "base token metadata interceptor tls"
 
 
@@ -175,6 +176,8 @@ TYPED = {
     "fastapi-pydantic": Rung(
         "that order by FastAPI and httpx", "model", "fastapi-pydantic", "fastapi", "httpx"
     ),
+    "rows": Rung(f"typed service, a reply of {ROWS} dataclasses", "typed rows", "rows"),
+    "rows-interceptor": Rung("the same, intercepted", "typed rows interceptor", "rows"),
     "proxy-bytes": Rung("typed service, --bytes as bytes", "typed bytes", "proxy-bytes"),
     "proxy-array": Rung("the same as a numpy array of float32", "typed array", "proxy-bytes"),
 }
@@ -252,8 +255,11 @@ def typed_shop(rung: Rung) -> Any:
     def echo(self: object, value: Any) -> Any:
         return value
 
+    def rows(self: object) -> list[Order]:
+        return [Order("bolt", count, 0.5) for count in range(ROWS)]
+
     echo.__annotations__ = dict.fromkeys(("value", "return"), echoed_type(rung))
-    return service(type("Shop", (), {"echo": echo}))
+    return service(type("Shop", (), {"echo": echo, "rows": rows}))
 
 
 def our_server(rung: Rung, registry: str, stack: ExitStack) -> str:
@@ -559,6 +565,8 @@ def proxy_load(rung: Rung, client: Any, work: Work) -> Load:
     shop = client.proxy(typed_shop(rung), **{"timeout_s": 2.0} if "timeout" in rung else {})
     if "model" in rung:
         return model_load(shop.echo)
+    if "rows" in rung:
+        return lambda count: [shop.rows()[ROWS - 1] for _ in range(count)]
     value: Any = work.text.encode() if "bytes" in rung else Order(work.text, 3, 1.5)
     if "array" in rung:
         value = importlib.import_module("numpy").ones(len(work.text) // 4, "float32")

@@ -18,9 +18,10 @@ from sqlalchemy import orm
 
 import libevrpc
 from libevrpc import ClientController, RpcClient, RpcError, StatusCode
+from libevrpc.call.interception import Chain
 from libevrpc.interceptors import Tracing, log_call
-from libevrpc.server.calls.check_points import CheckPoints
-from libevrpc.server.calls.snapshot import Snapshot
+from libevrpc.server.guesses.check_points import CheckPoints
+from libevrpc.server.guesses.snapshot import Snapshot
 from unit_test.support.rpc import WAIT_S
 from unit_test.support.streams import KINDS, Kinds, message
 
@@ -134,7 +135,7 @@ def test_the_error_stands_until_an_interceptor_sets_a_response(rpc_serve):
     served = rpc_serve(typed(int, lambda: "7"), interceptors=[repair, *inner])
     assert served.client.call("Source.get") == 7
     assert "Expected `int`" in seen.take()
-    assert CheckPoints([repair]).indexes == {0}
+    assert CheckPoints(Chain([repair])).indexes == {0}
 
 
 def replace(call):
@@ -171,7 +172,7 @@ def test_a_cache_is_not_taken_for_a_conversion():
         yield
         cache[call.method] = call.response
 
-    assert 1 in CheckPoints([cached, log_call]).indexes
+    assert 1 in CheckPoints(Chain([cached, log_call])).indexes
 
 
 def test_a_change_in_place_is_sent(rpc_serve):
@@ -345,11 +346,11 @@ def test_an_interceptor_that_ignores_the_response_gets_the_error():
         yield
         counts.append(call.method)
 
-    assert CheckPoints([functools.partial(count, counts=[])]).indexes == {0}
+    assert CheckPoints(Chain([functools.partial(count, counts=[])])).indexes == {0}
 
 
 def test_built_in_interceptors_need_no_snapshot():
-    assert CheckPoints([log_call, Tracing(), Outcomes(), log_call]).observers == 2
+    assert CheckPoints(Chain([log_call, Tracing(), Outcomes(), log_call])).observers == 2
 
 
 def test_interceptors_add_no_run_of_a_serializer(rpc_serve):

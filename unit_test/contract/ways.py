@@ -18,7 +18,7 @@ import pytest
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio, inline
+from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio, converter, inline
 from unit_test.support.delayed import DelayedLink
 from unit_test.support.http2 import Peer
 from unit_test.support.rpc import WAIT_S, echo_pb2, request, wait_until
@@ -33,7 +33,10 @@ BARE = ("BareInline", "BareWorker")
 WITH_CONTROLLER = ("Inline", "Worker", "Async", "Deferred", "Stream", "AsyncStream")
 HANDLERS = (*BARE, *WITH_CONTROLLER)
 OFF_THE_LOOP = tuple(each for each in HANDLERS if "Inline" not in each)
-SETUPS = ("plain", "interceptor", "tls")
+EDITIONS = {"plain": (None, None), "interceptor": ("0.4", "0.2"), "tls": (None, "0.4")}
+"""Each setup, with the editions of its server and its clients. Edition 0.4 brings `asyncio_reads`
+to a server and `eager_requests` to a client. Further setups would lengthen the suite."""
+SETUPS = tuple(EDITIONS)
 COUNTERS = ("calls", "failed", "refused", "expired", "cancelled")
 WORKERS = 4
 DELAY_S = float(os.environ.get("LIBEVRPC_TEST_DELAY_S", "0"))
@@ -64,6 +67,12 @@ def response(text):
 
 def echo(text, controller):
     return text
+
+
+@converter
+def unchanged(call):
+    yield
+    call.response = call.response
 
 
 class Handlers:
@@ -109,18 +118,19 @@ class Site(contextlib.ExitStack):
         self.intercepted, self.intercepted_errors = [], []
         issuer, own = certificates
         self.trust = ssl.create_default_context(cafile=issuer) if setup == "tls" else None
-        settings = {"interceptors": [self._intercept]} if setup == "interceptor" else {}
+        settings = {"interceptors": [unchanged, self._intercept]} if setup == "interceptor" else {}
+        edition, client_edition = EDITIONS[setup]
         self.server = RpcServer(
             "127.0.0.1:0",
             workers=WORKERS,
             drain_s=0,
-            asyncio_reads=setup != "plain",
+            edition=edition,
+            asyncio_reads=True if setup == "tls" else None,
             tls_cert_file=own if self.trust else "",
             **settings,
         )
         self._settings = {"timeout_s": WAIT_S, "tls_ca_file": issuer if self.trust else ""}
-        # One setup has the eager requests too, since a further one would lengthen the suite.
-        self._settings |= settings | {"eager_requests": setup == "tls"}
+        self._settings |= settings | {"edition": client_edition}
         self._clients = {}
         self.add_services()
         self.enter_context(self.server)

@@ -427,7 +427,7 @@ def test_the_main_thread_makes_no_turn_that_a_signal_handler_could_interrupt(
             for _ in range(20):
                 await client.call("Service.echo")
 
-    asyncio_handover._warn_of_signal.cache_clear()  # noqa: SLF001
+    asyncio_handover._log_signal.cache_clear()  # noqa: SLF001
     before = signal.signal(signal.SIGUSR2, handler)
     try:
         own.loop.run_until_complete(call_often())
@@ -436,6 +436,24 @@ def test_the_main_thread_makes_no_turn_that_a_signal_handler_could_interrupt(
     assert set(readers) == {"libevrpc-loop-0"}
     assert pool_of(own)[0].loop.poller.ticket <= 2, "the loop is offered only once"
     assert caplog.text.count("asyncio_reads has no effect, because the handler of SIGUSR2") == 1
+
+
+def test_a_program_that_has_only_set_the_edition_is_not_warned_of_a_signal(caplog):
+    async def call_often():
+        server = RpcServer("127.0.0.1:0", edition="0.4")
+        server.add_object(Service())
+        async with server, aio.RpcClient(server.address, timeout_s=WAIT_S) as client:
+            while "has no effect" not in caplog.text:
+                await client.call("Service.echo")
+
+    caplog.set_level("DEBUG", asyncio_handover.__name__)
+    asyncio_handover._log_signal.cache_clear()  # noqa: SLF001
+    before = signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    try:
+        asyncio.run(asyncio.wait_for(call_often(), WAIT_S))
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert [each.levelname for each in caplog.records] == ["DEBUG"]
 
 
 @pytest.mark.parametrize("library", [asyncio, uvloop])

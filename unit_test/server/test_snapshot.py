@@ -8,9 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from libevrpc.call.interception import Chain
 from libevrpc.interceptors import log_call
-from libevrpc.server.calls.check_points import CheckPoints
-from libevrpc.server.calls.snapshot import Snapshot, snapshot_of
+from libevrpc.server.guesses.check_points import CheckPoints
+from libevrpc.server.guesses.snapshot import Snapshot, snapshot_of
 from unit_test.support.rpc import request
 
 
@@ -125,11 +126,13 @@ def assigns_in_a_branch(call):
     ],
 )
 def test_a_reply_is_not_checked_before_an_interceptor_that_may_repair_it(outer, checked):
-    assert CheckPoints([outer, ignores]).indexes == checked
+    assert CheckPoints(Chain([outer, ignores])).indexes == checked
 
 
 def test_a_wrapper_of_a_built_in_interceptor_may_change_the_result():
-    assert CheckPoints([log_call, functools.wraps(log_call)(lambda call: None)]).observers == 1
+    assert (
+        CheckPoints(Chain([log_call, functools.wraps(log_call)(lambda call: None)])).observers == 1
+    )
 
 
 @pytest.mark.parametrize("kind", [list, set, dict, deque])

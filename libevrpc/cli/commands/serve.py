@@ -7,6 +7,7 @@ import contextlib
 import functools
 import importlib
 import inspect
+import logging
 import os
 import signal
 import subprocess
@@ -18,8 +19,14 @@ from typing import TYPE_CHECKING, Any
 
 from libevrpc.cli.arguments import add_log_level, start_logging
 from libevrpc.cli.output import ExitStatus, print_line
-from libevrpc.config.inifile import nearest
-from libevrpc.config.loading import load_settings, parse_value
+from libevrpc.config.inifile import nearest, read_ini
+from libevrpc.config.loading import (
+    CONFIG_VARIABLE,
+    EDITION_VARIABLE,
+    config_in,
+    load_settings,
+    parse_value,
+)
 from libevrpc.config.settings import ServerSettings, rules_of
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import ConfigError, UsageError
@@ -33,7 +40,12 @@ _EXIT_S = 25.0
 """How long a server may take beyond `drain_s` to stop for a reload, until it is killed."""
 _CHECK_MS = 200
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+_UNUSED_SECTION = (
+    "%s has a section [client], which --config does not pass to the program's clients; to use the"
+    " file for them too, name it in the variable %s"
+)
 _USUAL = {
+    "edition": "0.4 for a new program (default: {})",
     "listen": "addresses to listen on (default: {})",
     "workers": "handler threads in each process (default: {})",
     "processes": "serving processes (default: {})",
@@ -54,8 +66,7 @@ def add_arguments(parser: argparse.ArgumentParser, shows_all: bool = False) -> N
         "targets",
         nargs="+",
         metavar="MODULE:NAME",
-        help="a class, an object, a factory or an RpcServer, in a module or a file, such as"
-        " shop:Shop or app/shop.py:Shop",
+        help="a class, an object, a factory or an RpcServer, such as shop:Shop or app/shop.py:Shop",
     )
     parser.add_argument("--help-all", action=_HelpAll, nargs=0, help="show all options and exit")
     parser.add_argument("--reload", action="store_true", help="restart when a Python file changes")
@@ -63,9 +74,8 @@ def add_arguments(parser: argparse.ArgumentParser, shows_all: bool = False) -> N
     parser.add_argument(
         "--start-method",
         choices=("auto", "fork", "spawn"),
-        default="auto",
         metavar="HOW",
-        help="fork, spawn, or auto (default), which forks if safe",
+        help="fork, spawn or auto (default: that of the edition)",
     )
     parser.add_argument(_RELOADER_FD, type=int, help=argparse.SUPPRESS)
     add_log_level(parser, is_shown=shows_all)
@@ -82,7 +92,8 @@ def add_arguments(parser: argparse.ArgumentParser, shows_all: bool = False) -> N
         if isinstance(default, bool):
             kind = {"action": argparse.BooleanOptionalAction}
         else:
-            kind["metavar"] = "{" + ",".join(rule.choices) + "}" if rule.choices else "VALUE"
+            lists_choices = shows_all and rule.choices
+            kind["metavar"] = "{" + ",".join(rule.choices) + "}" if lists_choices else "VALUE"
         text = argparse.SUPPRESS
         if shows_all:
             text = f"{rule.about} (default: {shown or 'empty'})".replace("%", "%%")
@@ -125,6 +136,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
 
     made: list[RpcServer] = []
     arguments = _settings_in(given)
+    if "edition" in arguments:  # It is also for the clients and the server that the program makes.
+        os.environ[EDITION_VARIABLE] = arguments["edition"]
     if system.is_linux:
         from libevrpc.cli import serving_processes
         from libevrpc.server.processes.spawner import take_inheritance
@@ -135,6 +148,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
     settings = load_settings(ServerSettings, config=given.config, arguments=arguments)
     if given.reload and given.reloader_fd is None:
         return _keep_reloading(given, settings.drain_s + _EXIT_S)
+    if given.config is not None:
+        _warn_of_client_section(given.config)
     if given.reloader_fd is not None:
         _end_with_pipe(given.reloader_fd, lambda: any(server.stopping for server in made))
     try:
@@ -151,6 +166,16 @@ def run(given: argparse.Namespace) -> ExitStatus:
     return ExitStatus.OK
 
 
+def _warn_of_client_section(path: str) -> None:
+    """Log that a file has settings for clients, unless the environment gives them that file."""
+    named = config_in(os.environ)
+    if named and os.path.realpath(named) == os.path.realpath(path):
+        return
+    if read_ini(path).sections.get("client"):
+        # This logger prints even before the program has set up its log.
+        logging.getLogger(load_settings.__module__).warning(_UNUSED_SECTION, path, CONFIG_VARIABLE)
+
+
 def _settings_in(given: argparse.Namespace) -> dict[str, Any]:
     """Return the settings that flags have set, as arguments of `RpcServer`."""
     found = {}
@@ -160,7 +185,8 @@ def _settings_in(given: argparse.Namespace) -> dict[str, Any]:
         if isinstance(value, list):
             value = (" " if name == "registry" else ",").join(value)
         try:
-            is_parsed = isinstance(getattr(ServerSettings(), name), int | float)
+            is_number = isinstance(getattr(ServerSettings(), name), int | float)
+            is_parsed = is_number or name == "edition"
             found[name] = parse_value(ServerSettings, name, str(value)) if is_parsed else value
         except ConfigError as exc:
             raise ConfigError(f"--{name.replace('_', '-')}: {exc}") from None
@@ -219,7 +245,7 @@ def _server_for(found: list[Any], config: str | None, settings: dict[str, Any]) 
     from libevrpc.server.server import RpcServer
 
     if servers := [each for each in found if isinstance(each, RpcServer)]:
-        if found[1:] or config or settings:
+        if found[1:] or config or settings.keys() - {"edition"}:
             raise UsageError(
                 "an RpcServer has its services and settings already: give no other target and no"
                 " setting. It reads the variables LIBEVRPC_SERVER_*, and takes arguments such as"

@@ -1,7 +1,7 @@
 """What surrounds a handler: interceptors, streams, and the wait for a coroutine.
 
-`compose` makes one function of them when a method is added. It takes the call and its decoded
-arguments, and returns the result.
+`ServerChain.compose` makes one function of them when a method is added. It takes the call and its
+decoded arguments, and returns the result.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from functools import partial
 from types import CoroutineType
 from typing import Any
 
-from libevrpc.call.interception import Call, Chain
+from libevrpc.call.interception import Call, Chain, Interceptor
 from libevrpc.call.stream import ServerStream
+from libevrpc.compat import Rule
 from libevrpc.errors import RpcError
 from libevrpc.server.calls.call import DEFERRED, ServerCall, call_of
-from libevrpc.server.calls.check_points import CheckPoints
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.intercepted import InterceptedCall
 from libevrpc.server.services.methods import END_OF_STREAM, MethodEntry
@@ -24,33 +24,56 @@ from libevrpc.server.services.methods import END_OF_STREAM, MethodEntry
 _Dump = Callable[[Any], Any] | None
 
 
-def compose(entry: MethodEntry, chain: Chain) -> Callable[[ServerCall, Any], Any] | None:
-    """Return what runs around the handler of a method; None if that is nothing."""
-    if chain.interceptors:
-        points = CheckPoints(chain.interceptors)
+class ServerChain(Chain):
+    """The interceptors of a server, and the rule by which its replies are checked. Immutable.
+
+    Attributes:
+        call_class, checks: the class of the calls that the interceptors see, and its last argument.
+    """
+
+    __slots__ = ("call_class", "checks")
+
+    def __init__(self, interceptors: Iterable[Interceptor], edition: str) -> None:
+        super().__init__(interceptors)
+        self.call_class: Callable[[ServerCall, object, Any], InterceptedCall] = InterceptedCall
+        self.checks: object = frozenset(range(self.first_converter))
+        if Rule.CHECKS_REPLY_LAST.holds(edition):
+            self.checks = frozenset()
+        elif self.first_converter and not Rule.ONLY_MARKED_CONVERTERS.holds(edition):
+            from libevrpc.server.guesses.check_points import CheckPoints
+            from libevrpc.server.guesses.guessed_call import GuessedCall
+
+            self.call_class = GuessedCall
+            self.checks = CheckPoints(self)
+
+    def compose(self, entry: MethodEntry) -> Callable[[ServerCall, Any], Any] | None:
+        """Return what runs around the handler of a method; None if that is nothing."""
+        if self.interceptors:
+            if entry.suspends:
+                # A batched call runs its interceptors on a worker, like those of a plain handler.
+                waits = entry.is_async and not self.never_waits
+                return partial(_intercept_async, self, waits)
+            return partial(_intercept, self)
         if entry.suspends:
-            # A batched call runs its interceptors on a worker, like those of a plain handler.
-            waits = entry.is_async and not chain.never_waits
-            return partial(_intercept_async, chain, waits, points)
-        return partial(_intercept, chain, points)
-    if entry.suspends:
-        return _serve_async
-    if any(entry.streams):
-        return _serve
-    return None
+            return _serve_async
+        if any(entry.streams):
+            return _serve
+        return None
 
 
 # -- interceptors ---------------------------------------------------------------------------
 
 
-def _intercept(chain: Chain, points: CheckPoints, call: ServerCall, arguments: object) -> object:
-    seen = InterceptedCall(call, arguments, points)
+def _intercept(chain: ServerChain, call: ServerCall, arguments: object) -> object:
+    seen = chain.call_class(call, arguments, chain.checks)
     try:
         chain.enter(seen)
         if _goes_on(call, seen):
             result = _serve(call, seen.request)
             if result is DEFERRED:
-                call.leave_interceptors = partial(_leave_deferred, chain, call, seen)
+                # The call drops its controller when the reply is sent.
+                leave = partial(_leave_deferred, chain, call, seen, seen.controller)
+                call.leave_interceptors = leave
                 return result
             seen.response = None if seen.streams_responses else result
     except BaseException as exc:  # noqa: BLE001 - raised again, unless an interceptor catches it
@@ -61,9 +84,9 @@ def _intercept(chain: Chain, points: CheckPoints, call: ServerCall, arguments: o
 
 
 async def _intercept_async(
-    chain: Chain, waits: bool, points: CheckPoints, call: ServerCall, arguments: object
+    chain: ServerChain, waits: bool, call: ServerCall, arguments: object
 ) -> object:
-    seen = InterceptedCall(call, arguments, points)
+    seen = chain.call_class(call, arguments, chain.checks)
     try:
         if waits:
             await chain.enter_async(seen)
@@ -105,17 +128,19 @@ def _cause(call: ServerCall, seen: Call, exc: BaseException) -> BaseException:
     return call.entry.sent_for(exc)
 
 
-def _leave_deferred(chain: Chain, call: ServerCall, seen: Call) -> None:
+def _leave_deferred(
+    chain: Chain, call: ServerCall, seen: Call, controller: ServerController
+) -> None:
     try:
         try:
-            result = _checked(call, seen.controller, _deferred_result(call))
+            result = _checked(call, controller, _deferred_result(call))
             seen.response = None if seen.streams_responses else result
         except BaseException as exc:  # noqa: BLE001 - raised again, as in `_intercept`
             chain.leave(seen, exc)
         else:
             chain.leave(seen, None)
     except BaseException as exc:  # noqa: BLE001 - the reply has been sent, so it is only logged
-        call.error_of(exc, seen.controller, in_reply=False)
+        call.error_of(exc, controller, in_reply=False)
 
 
 # -- the handler ----------------------------------------------------------------------------

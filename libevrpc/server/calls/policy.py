@@ -8,7 +8,7 @@ import re
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from libevrpc.call.interception import Chain, Interceptor
+from libevrpc.call.interception import Interceptor
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
 from libevrpc.config.inifile import nearest
@@ -28,7 +28,7 @@ from libevrpc.protocols.events import (
 )
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.calls.chain import compose
+from libevrpc.server.calls.chain import ServerChain
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.own_calls import OwnCalls
@@ -67,7 +67,7 @@ class CallPolicy:
     """
 
     def __init__(self, settings: ServerSettings, interceptors: Iterable[Interceptor]) -> None:
-        self.chain = Chain(interceptors)
+        self.chain = ServerChain(interceptors, settings.edition)
         self.context = contextvars.Context()
         self.stop_notice = StopNotice()
         self.own_calls = OwnCalls(self.context, self.stop_notice)
@@ -125,7 +125,7 @@ class CallPolicy:
         if self.chain.is_async and not entry.is_async:
             name = f"{entry.service}.{entry.method}"
             raise UsageError(f"an interceptor is async, so {name} must be `async def` too")
-        entry.around = compose(entry, self.chain)
+        entry.around = self.chain.compose(entry)
         if entry.batcher is not None:
             self.own_calls.add(entry)
 

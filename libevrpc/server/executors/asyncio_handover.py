@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import signal
 from collections import deque
 from collections.abc import Callable
@@ -42,6 +43,7 @@ class AsyncioHandover:
 
     Args:
         tick_s: how long the pool thread waits for a turn, at least.
+        warns: a signal handler that prevents the handover is logged as a warning.
 
     Attributes:
         calls: their tasks are made after this turn.
@@ -65,7 +67,10 @@ class AsyncioHandover:
         "ticket",
     )
 
-    def __init__(self, loop: EventLoop, runner: CoroutineRunner, tick_s: float) -> None:
+    def __init__(
+        self, loop: EventLoop, runner: CoroutineRunner, tick_s: float, warns: bool
+    ) -> None:
+        self._warns = warns
         self.calls: list[ServerCall] = []
         self.was_recalled = False
         self.is_over = False
@@ -124,7 +129,7 @@ class AsyncioHandover:
 
     def _watch(self) -> None:
         if name := _unsafe_signal():
-            _warn_of_signal(name)
+            _log_signal(name, logging.WARNING if self._warns else logging.DEBUG)
             self.runner.may_make_turns = False
             if self.poller.claim(self.ticket):
                 self.poller.give_back()
@@ -225,8 +230,9 @@ def _unsafe_signal() -> str:
 
 
 @cache
-def _warn_of_signal(name: str) -> None:
-    log.warning(
+def _log_signal(name: str, level: int) -> None:
+    log.log(
+        level,
         "asyncio_reads has no effect, because the handler of %s could interrupt a read on the main"
         " thread; start the loop with asyncio.run, and set handlers with loop.add_signal_handler",
         name,

@@ -117,6 +117,7 @@ class Monitor:
             "process": os.getpid(),
             "weight": self._standing.settings.weight,
             "share_percent": self._standing.settings.share_percent or None,
+            "edition": self._settings.edition,
         }
         rows = [
             (

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import sys
 import threading
 import weakref
-from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import UsageError
 from libevrpc.observe import exporters
-from libevrpc.server.processes.forks import fork_quietly
 from libevrpc.server.processes.heap import instances
 from libevrpc.server.processes.index import was_asked_before_fork
-from libevrpc.server.processes.libraries import thread_ids
 
 _HARMLESS_THREADS = ("libevrpc-log", "libevrpc-probes", "libevrpc-starting")
 """A forked child starts the first anew, and needs neither of the others."""
@@ -34,30 +32,17 @@ _SHARED_POOL = (
 )
 
 
-def why_fork_is_unsafe(idle_threads: Collection[int]) -> str:
-    """Return why forked children could hang or give wrong results; empty if nothing shows that.
+def why_fork_is_refused() -> str:
+    """Return why `require_forkable` would raise; empty if it would not.
 
-    Args:
-        idle_threads: see `Libraries`.
+    A parent that spawns for such a reason must also drop what it has imported. The threads would go
+    on working there, and `process_index()` has chosen the first child's device.
     """
     if was_asked_before_fork():
         return "the program calls process_index() while it is imported"
     if names := _other_threads():
         return f"a fork would lose the program's threads ({names})"
-    if process_pools():
-        return "forked processes would share the program's process pool"
-    if names := lost_native_threads(idle_threads):
-        return f"a fork would lose the threads of a library such as PyTorch or OpenMP ({names})"
     return ""
-
-
-def cannot_stay_in_parent() -> bool:
-    """Return True if the parent of spawned children must drop what it has imported.
-
-    Threads would go on working there, and `process_index()` has chosen the first child's device.
-    Any other program stays, as in a parent that forks: it may have set up the parent's log.
-    """
-    return was_asked_before_fork() or bool(_other_threads())
 
 
 def require_forkable(processes: int) -> None:
@@ -88,6 +73,11 @@ def _other_threads() -> str:
     return ", ".join(others[:_NAMED_MAX])
 
 
+def thread_ids() -> set[int]:
+    """Return the kernel's ids of all threads of this process."""
+    return {each.id for each in psutil.Process().threads()}
+
+
 def native_threads() -> set[int]:
     """Return the ids of the threads that libraries have started, except for the harmless ones."""
     found = thread_ids() - {each.native_id for each in threading.enumerate()}
@@ -106,17 +96,6 @@ def outliving_fork(threads: set[int]) -> str:
         threading.Event().wait(_LEAVING_S / 20)
     names = sorted(set(map(_name_of, threads)) - {"", _name_of(os.getpid())})[:_NAMED_MAX]
     return ", ".join(names) or (f"{len(threads)} without a name" if threads else "")
-
-
-def lost_native_threads(idle_threads: Collection[int]) -> str:
-    """Make a trial fork if there are native threads; return the result of `outliving_fork`."""
-    if threads := native_threads().difference(idle_threads):
-        if not (pid := fork_quietly()):
-            os._exit(0)
-        with contextlib.suppress(ProcessLookupError, ChildProcessError):  # SIGCHLD is ignored
-            os.kill(pid, signal.SIGKILL)  # It may hang in a handler of the fork.
-            os.waitpid(pid, 0)
-    return outliving_fork(threads)
 
 
 def _name_of(thread_id: int) -> str:

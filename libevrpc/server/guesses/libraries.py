@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from types import ModuleType
 
-import psutil
+from libevrpc.server.processes.fork_safety import thread_ids
 
 _IDLE_AT_IMPORT = ("onnxruntime", "polars")
 """The import of these starts threads for housekeeping, and a forked child works without them. The
@@ -97,11 +97,6 @@ def _has_random_seed(numpy_random: ModuleType) -> bool:
     wanted = present.random_raw(2)
     blocks = (first.random_raw((_SEARCHED_BLOCKS, _TWISTER_WORDS)) for _ in range(_SEARCHES_MAX))
     return any((each[:, :2] == wanted).all(axis=1).any() for each in blocks)
-
-
-def thread_ids() -> set[int]:
-    """Return the kernel's ids of all threads of this process."""
-    return {each.id for each in psutil.Process().threads()}
 
 
 class _Watcher:

@@ -1,0 +1,94 @@
+"""What the edition and the ini file mean for `libevrpc serve`."""
+
+import pytest
+
+from libevrpc.cli.main import main
+from unit_test.cli.test_serve import ANY_PORT, call, start  # noqa: F401 - `start` is a fixture
+from unit_test.cli.test_spawn import OPENMP, THREAD, ask_each, serve  # noqa: F401 - so is `serve`
+
+# ruff: noqa: F811 - the tests name the imported fixtures
+pytestmark = [pytest.mark.live, pytest.mark.spread, pytest.mark.timeout(180)]
+SPAWNED = [[0, True, 1], [1, True, 1]]
+FORKED = [[0, False, 1], [1, False, 1]]
+CLIENT_EDITION = "libevrpc.RpcClient('127.0.0.1:1').settings.edition"
+OWN_SERVER = """
+def passes(call):
+    yield
+
+@libevrpc.converter
+def converts(call):
+    yield
+
+def make():
+    server = libevrpc.RpcServer(
+        "127.0.0.1:0", processes=2, interceptors=[converts, passes], edition={edition!r}
+    )
+    server.add_object(Model())
+    return server
+"""
+
+
+@pytest.mark.parametrize(
+    ("flags", "setup", "expected"),
+    [
+        ("--edition 0.4", "", SPAWNED),
+        ("--edition 0.4 --start-method fork", "", FORKED),
+        ("--edition 0.2", f"{OPENMP}\npool = ProcessPoolExecutor(1)", FORKED),
+        ("--edition 0.2", THREAD, SPAWNED),
+    ],
+    ids=["0.4", "0.4-fork", "0.2-library", "0.2-thread"],
+)
+def test_the_edition_chooses_the_start_method_unless_a_flag_does(serve, flags, setup, expected):
+    program = serve(*flags.split(), setup=setup).listening()
+    assert ask_each(program, "Model.who") == expected
+    assert set(ask_each(program, "Model.evaluate", CLIENT_EDITION)) == {flags.split()[1]}
+    if not setup:
+        assert (program.process.pid in program.noted("imported")) is (expected is FORKED)
+        assert "WARNING" not in program.log
+
+
+@pytest.mark.parametrize(
+    ("words", "edition", "guesses"),
+    [
+        ("-m libevrpc serve model:make --edition 0.4", None, False),
+        ("run.py", "0.4", False),
+        ("-m libevrpc serve model:make", None, True),
+    ],
+    ids=["spawned", "forked", "no-edition"],
+)
+def test_edition_0_4_imports_no_guess(start, serve, monkeypatch, words, edition, guesses):
+    (serve.folder / "setup").write_text(OWN_SERVER.format(edition=edition))
+    (serve.folder / "run.py").write_text(
+        "import model\nserver = model.make()\n"
+        "server.run(started=lambda: print('listening on', server.address, flush=True))\n"
+    )
+    monkeypatch.setenv("PYTHONPROFILEIMPORTTIME", "1")  # Each process logs each of its imports.
+    program = start(command=words.split()).listening()
+    assert [each[0] for each in ask_each(program, "Model.who")] == [0, 1]
+    assert "libevrpc.server.calls.intercepted" in program.log
+    assert ("libevrpc.server.guesses" in program.log) is guesses
+
+
+def test_a_server_that_sets_edition_0_4_itself_is_spawned(start, serve):
+    (serve.folder / "setup").write_text(OWN_SERVER.format(edition="0.4"))
+    program = start("model:make").listening()
+    assert ask_each(program, "Model.who") == SPAWNED
+
+
+def test_a_wrong_edition_names_its_flag(capsys):
+    assert main(["serve", "model:Model", "--edition", "0.5"]) == 2
+    assert "--edition: edition = 0.5: must be one of" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("section", "is_named", "warns"),
+    [("timeout_s = 7", False, True), ("timeout_s = 7", True, False), ("", False, False)],
+)
+def test_a_client_section_is_used_or_reported(start, serve, monkeypatch, section, is_named, warns):
+    (serve.folder / "my.ini").write_text(f"[server]\nworkers = 2\n[client]\n{section}\n")
+    monkeypatch.setenv("LIBEVRPC_CONFIG", str(serve.folder / "my.ini") if is_named else "")
+    program = start("model:Model", *ANY_PORT, "--config", "my.ini").listening()
+    timeout_s = call(program.address, "Model.evaluate", "libevrpc.RpcClient('a:1').timeout_s")
+    assert (timeout_s == 7) is is_named
+    assert program.log.count("my.ini has a section [client]") == warns
+    assert ("LIBEVRPC_CONFIG" in program.log) is warns
