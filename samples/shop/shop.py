@@ -1,4 +1,7 @@
-"""The server of the shop: `libevrpc serve shop:Shop`. SHOP_DATABASE names its SQLite file."""
+"""The server of the shop: `libevrpc serve shop:Shop --edition 0.4`.
+
+SHOP_DATABASE names its SQLite file.
+"""
 
 import os
 import sqlite3

@@ -55,7 +55,9 @@ def main() -> int:
     logging.basicConfig(level="WARNING", stream=sys.stderr)
     try:
         server = RpcServer(
-            given.listen, registry=None if given.registry == "none" else given.registry
+            given.listen,
+            registry=None if given.registry == "none" else given.registry,
+            edition="0.4",
         )
         server.add_object(Foo(), name="Foo")
         server.run(started=lambda: print(f"listening on {server.address}", flush=True))
