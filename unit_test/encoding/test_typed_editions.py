@@ -165,7 +165,7 @@ class LocalStore(Store):
 
 
 class Limit(BaseModel):
-    most: float = 0.0
+    most: float = Field(1.0, gt=0)
 
 
 UNFIT = {
@@ -185,6 +185,7 @@ UNFIT = {
     "binary": (bytes, b"\xff"),
     "infinity": (float, math.inf),
     "infinity in an instance": (Limit, Limit(most=math.inf)),
+    "invalid instance": (Limit, Limit.model_construct(most=-1.0)),
     "long integer": (int, 2**70),
     "changed": (Annotated[int, AfterValidator(lambda x: x + 1)], 1),
     "crash": (Annotated[str | None, AfterValidator(lambda text: text.lower())], None),
@@ -202,6 +203,11 @@ def test_a_default_that_cannot_travel_keeps_no_other_from_it(name, kind):
     value = own(amount=500)
     assert state_of(passed(own, value, kind, "0.4")) == state_of(value)
     assert crossed(own, money("USD", ByValue, x=UNFIT[name]), value, kind).currency == "JPY"
+
+
+def test_an_invalid_default_instance_is_found_without_any_validator():
+    model = one(*UNFIT["invalid instance"])
+    assert passed(model, model(), edition="0.4") == model()
 
 
 def test_a_default_that_only_json_lacks_travels_in_msgpack():

@@ -129,9 +129,8 @@ class _Search:
             return self._validated_anew[1]
         if self._validated_anew:
             return self._validated_anew[0]
-        if self._changed_or_refused and Rule.SENDS_CHANGED_ARGUMENTS.holds(
-            self._writer.how.edition
-        ):
+        edition = self._writer.how.edition
+        if self._changed_or_refused and Rule.SENDS_CHANGED_ARGUMENTS.holds(edition):
             return self._changed_or_refused[0]
         if len(self._changes) > 1:
             raise self._changes[1]

@@ -15,7 +15,7 @@ import contextlib
 import dataclasses
 import enum
 from collections.abc import Callable, Iterator
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any
 
 from pydantic_core import SchemaSerializer, SchemaValidator
@@ -76,6 +76,7 @@ DefaultsOf = Callable[[Record], Defaults]
 _IN_FORMAT = {each: partial(defaults_of, is_json=each) for each in (False, True)}
 
 
+@cache
 def defaults_for(how: Writing) -> DefaultsOf | None:
     """Return what gives the defaults that an argument sends; None if its edition sends none."""
     if Rule.SENDS_UNSET_FIELDS.holds(how.edition):

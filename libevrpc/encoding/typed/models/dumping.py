@@ -157,7 +157,7 @@ class _Unset:
             plain |= self._dump_of(model, additions.record, unset)
         for field, form in additions.constants:
             name = field.name
-            # Any other value has come from `validate_default`, or is missed by the read dump.
+            # Any other value is left out, and reading the dump back shows whether that is right.
             if name not in fields_set and (
                 parts[name] is field.default or field.is_default(parts[name])
             ):

@@ -309,7 +309,9 @@ class _Model:
             for name in unreadable:
                 self._leave_out(name)
             written = self._joined(self._written_fields())
-        return self._with_defaults(written, set(wrong))
+        if self._postponed:
+            return self._with_defaults(written, set(wrong))
+        return written
 
     def _with_defaults(self, written: Plain, wrong: set[str]) -> Plain:
         """Add the postponed fields, except those with which more than `wrong` would be wrong."""
@@ -368,9 +370,10 @@ class _Model:
 
     def _stays_with_caller(self, field: Field) -> bool:
         """Return True if the edition leaves out a field, which a subclass alone may exclude."""
-        own = self._own_fields.get(field.name, field)
-        how = self._writer.how
-        return not field.required and (stays_with_caller(field, how) or stays_with_caller(own, how))
+        if field.required:
+            return False
+        excluding = field if field.is_excluded else self._own_fields.get(field.name, field)
+        return excluding.is_excluded and stays_with_caller(excluding, self._writer.how)
 
     def _written_fields(self) -> dict[str, Plain]:
         """Return each field that is not omitted, written in the first of its ways that works."""
