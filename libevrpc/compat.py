@@ -65,7 +65,8 @@ class Rule(Enum):
     SENDS_UNSET_FIELDS = Difference(
         "Client",
         "A [model in an argument](types.md#models-in-arguments) has a field that was not set",
-        "Its value is sent, and the field still counts as not set",
+        "Its value [is sent](types.md#fields-that-were-not-set). The field counts as set only if"
+        " the server's default differs",
         "It is left out, so the server's default replaces the caller's",
         "Upgrade servers to 0.3.0 or later",
         edition="0.4",
@@ -94,12 +95,12 @@ class Rule(Enum):
         "A grpcio server [has moved](grpcio.md) by `install()` or `libevrpc run`",
         "Its ports serve nothing that grpcio would not",
         "They also serve pages, metrics, descriptions and the other protocols",
-        "Set `wires` or `monitor_pages` for what you want to serve",
+        "[Ask for](grpcio.md#what-a-port-serves) what you want to serve",
         edition="0.4",
     )
     INSTALLED_STOP_LEAVES_HANDLERS = Difference(
         "Server",
-        "Such a server stops without a grace period",
+        "Such a server stops, and no grace period is left",
         "The stop does not wait for cancelled handlers",
         "It waits for them for a while",
         "Shut down the thread pool to wait for them",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import json
 from collections.abc import Iterable, Mapping
 from enum import Enum
@@ -252,6 +253,14 @@ class DeclaredErrors:
         self._by_name = {json.dumps(each.name)[1:-1]: each for each in self.by_class.values()}
         if len(self._by_name) < len(self.by_class):
             raise UsageError("errors: two classes have the same name, and only that is sent")
+
+    def in_edition(self, edition: str) -> DeclaredErrors:
+        """Return these exceptions for a server with the setting `edition`."""
+        own = copy.copy(self)
+        own.by_class = {kind: copy.copy(each) for kind, each in self.by_class.items()}
+        for each in own.by_class.values():
+            each.codec = each.codec.in_edition(edition)
+        return own
 
     def sent(self, exception: BaseException) -> BaseException:
         """Return the error for a declared exception or one of a subclass; else the exception."""

@@ -95,7 +95,8 @@ class ServerSettings(Settings):
     wires: tuple[str, ...] = rules.setting(
         ("all",),
         "protocols to accept besides PRPC, on the same port. `all` means every installed protocol"
-        " except `geerpc` and `mprpc-be`, which must be named. If empty, only PRPC is accepted",
+        " except `geerpc` and `mprpc-be`, which must be named. If empty, only PRPC is accepted."
+        " After `install()`, a server of edition 0.4 accepts gRPC, and only the others named here",
     )
     json_names: str = rules.setting(
         "auto",

@@ -11,7 +11,7 @@ class ServerArguments(TypedDict, total=False):
     concurrency_max: str | Sequence[str] | int | Mapping[str, object] | None
     """Maximum number of concurrent calls of each method: a number, `auto` for an adaptive limit, or 0 for no limit. Further calls fail with RESOURCE_EXHAUSTED (2004). Methods and services can have their own limits, as in `auto, Stock.count=8, Health=0`."""
     wires: str | Sequence[str] | None
-    """Protocols to accept besides PRPC, on the same port. `all` means every installed protocol except `geerpc` and `mprpc-be`, which must be named. If empty, only PRPC is accepted."""
+    """Protocols to accept besides PRPC, on the same port. `all` means every installed protocol except `geerpc` and `mprpc-be`, which must be named. If empty, only PRPC is accepted. After `install()`, a server of edition 0.4 accepts gRPC, and only the others named here."""
     json_names: str | None
     """Spelling of field names when a protobuf reply is sent as JSON. `proto` follows the .proto file, and `camel` is lowerCamelCase. `auto` uses `proto` for brpc's clients (ContentType.JSON, or brpc's User-Agent over HTTP) and `camel` for all others."""
     json_unknown: str | None

@@ -33,7 +33,7 @@ BARE = ("BareInline", "BareWorker")
 WITH_CONTROLLER = ("Inline", "Worker", "Async", "Deferred", "Stream", "AsyncStream")
 HANDLERS = (*BARE, *WITH_CONTROLLER)
 OFF_THE_LOOP = tuple(each for each in HANDLERS if "Inline" not in each)
-EDITIONS = {"plain": (None, None), "interceptor": ("0.4", "0.2"), "tls": (None, "0.4")}
+EDITIONS = {"plain": (None, None), "interceptor": ("0.4", None), "tls": ("0.2", "0.4")}
 """Each setup, with the editions of its server and its clients. Edition 0.4 brings `asyncio_reads`
 to a server and `eager_requests` to a client. Further setups would lengthen the suite."""
 SETUPS = tuple(EDITIONS)

@@ -205,6 +205,40 @@ def test_a_default_that_cannot_travel_keeps_no_other_from_it(name, kind):
     assert crossed(own, money("USD", ByValue, x=UNFIT[name]), value, kind).currency == "JPY"
 
 
+@BOTH
+@pytest.mark.usefixtures("both_ways")
+@pytest.mark.parametrize(
+    ("hint", "own", "same", "other"),
+    [
+        (float, 0, 0.0, 0.2),
+        (Decimal, 1, Decimal(1), 2),
+        (int, None, None, 9),
+        (Path, "a", "a", "b"),
+    ],
+)
+def test_a_scalar_default_that_cannot_travel_must_be_the_servers(hint, own, same, other, kind):
+    def arrived(servers_default, **given):
+        callers, servers = (
+            create_model("Loan", amount=(int, ...), rate=(hint, default))
+            for default in (own, servers_default)
+        )
+        return crossed(list[callers], list[servers], [callers(amount=5, **given)], kind)[0]
+
+    assert (arrived(same).rate, arrived(same).model_fields_set) == (own, {"amount"})
+    with pytest.raises(RpcError, match=r"Loan\.rate was not set.* set the field"):
+        arrived(other)
+    assert arrived(other, rate=other).rate == hint(other)
+
+
+@pytest.mark.parametrize("entry", ["x=", "x=[[[[", "x=" + "[" * 100_000, "x=NaN"], ids=len)
+def test_a_damaged_default_in_a_mark_is_refused(entry):
+    mark = json.dumps({"**unset": ["unknown=1", entry]})
+    text = f'{{"amount": {mark}, "amount": 5}}'
+    with pytest.raises(RpcError, match="was not set") as caught:
+        Codec(money("JPY", x=(float, 0))).decode(text.encode(), JSON)
+    assert len(caught.value.text) < 1000
+
+
 def test_an_invalid_default_instance_is_found_without_any_validator():
     model = one(*UNFIT["invalid instance"])
     assert passed(model, model(), edition="0.4") == model()
@@ -495,8 +529,16 @@ Open = one(int, extra="allow")
 Longer = create_model("Longer", __base__=Open, y=(int, 5))
 
 
-@libevrpc.service(name="EditionBank")
+class RefusedError(Exception):
+    def __init__(self, reason: Open):
+        self.reason = reason
+
+
+@libevrpc.service(name="EditionBank", errors=[RefusedError])
 class Bank:
+    def refuse(self) -> None:
+        raise RefusedError(Longer(x=1))
+
     def pay(self, it: Dollars) -> str:
         return f"{it.currency} {it.note}"
 
@@ -544,6 +586,10 @@ def test_each_server_of_a_process_follows_its_own_edition():
     with testing.serve(Bank(), edition="0.2") as old, testing.serve(Bank()) as usual:
         assert old.client.call("EditionBank.longer") == {"x": 1, "y": 5}
         assert usual.client.call("EditionBank.longer") == {"x": 1}
+        for served, extra in (old, {"y": 5}), (usual, {}):
+            with pytest.raises(RefusedError) as caught:
+                served.client.proxy(Bank).refuse()
+            assert caught.value.reason.model_extra == extra
 
 
 RELEASED_SERVER = """

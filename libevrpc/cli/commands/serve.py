@@ -74,9 +74,12 @@ def add_arguments(parser: argparse.ArgumentParser, shows_all: bool = False) -> N
     parser.add_argument(
         "--start-method",
         choices=("auto", "fork", "spawn"),
+        default="auto",
+        action=_StartMethod,
         metavar="HOW",
-        help="fork, spawn or auto (default: that of the edition)",
+        help="fork, spawn or auto (default; spawn in edition 0.4)",
     )
+    parser.set_defaults(chosen_method=None)
     parser.add_argument(_RELOADER_FD, type=int, help=argparse.SUPPRESS)
     add_log_level(parser, is_shown=shows_all)
     add = parser.add_argument
@@ -100,6 +103,13 @@ def add_arguments(parser: argparse.ArgumentParser, shows_all: bool = False) -> N
         elif name in _USUAL:
             text = _USUAL[name].format(shown)
         add(f"--{name.replace('_', '-')}", help=text, **kind)
+
+
+class _StartMethod(argparse.Action):
+    """Notes that the flag was given, since even its default then wins over the edition."""
+
+    def __call__(self, _: object, given: argparse.Namespace, value: object, *__: object) -> None:
+        given.chosen_method = value
 
 
 class _HelpAll(argparse.Action):
@@ -154,7 +164,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
         _end_with_pipe(given.reloader_fd, lambda: any(server.stopping for server in made))
     try:
         if system.is_linux:
-            serving_processes.serve(load, make_empty, settings, given.start_method)
+            serving_processes.serve(load, make_empty, settings, given.chosen_method)
         else:
             serving.serve(load, settings)
     except Exception as exc:

@@ -51,6 +51,7 @@ def typed_service(
             "%s: %s lacks %s; calls fail with UNIMPLEMENTED", name, kind, ", ".join(missing)
         )
     entries = []
+    errors = contract.errors.in_edition(edition)
     for key, declaration in contract.methods.items():
         method = declaration.for_owner(decoded_bytes_max, edition)
         function = functions[key] or partial(_unimplemented, f"{name}.{key}")
@@ -59,8 +60,8 @@ def typed_service(
         except TypeError as exc:
             declared = f"{name}.{key}{method.shown_signature()}"
             raise UsageError(f"{kind}.{key} does not fit {declared}: {exc}") from None
-        entry.declared = contract.errors.sent
-        entry.declared_kinds = tuple(contract.errors.by_class)
+        entry.declared = errors.sent
+        entry.declared_kinds = tuple(errors.by_class)
         entries.append(entry)
     return _offer(name, contract), entries
 

@@ -3,7 +3,8 @@
 Pydantic never validates a default, but the receiver validates all that it gets. So a default is
 sent only if it comes out of that as it went in. The `None` of `size: int = None` would be refused.
 The `0` of `rate: float = 0` would become `0.0`, which a server does not take for the default, and
-so counts as set (unset.py). Such a field is left out, and gets the receiver's default.
+so counts as set (unset.py). Such a field is left out. If its default is a scalar, the mark states
+it, so that a receiver with another one refuses the call.
 
 Each default is tried once, by the schema of its field alone. That cannot show what the validators
 of the whole model do with it, so the writers still read back a model that has any.
@@ -23,7 +24,15 @@ from pydantic_core import SchemaSerializer, SchemaValidator
 from libevrpc.compat import Rule
 from libevrpc.encoding.typed.contents import holds, is_iterator, objects_in
 from libevrpc.encoding.typed.models.schemas import dump_scalar, nodes_in, schema_of, to_json
-from libevrpc.encoding.typed.other_types import SCALARS, Plain, Value, is_model, is_secret
+from libevrpc.encoding.typed.models.unset import stated_default
+from libevrpc.encoding.typed.other_types import (
+    JSON_SCALARS,
+    SCALARS,
+    Plain,
+    Value,
+    is_model,
+    is_secret,
+)
 from libevrpc.encoding.typed.places import Place, places_in, records_in
 from libevrpc.encoding.typed.problems import UnfitError
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
@@ -45,11 +54,13 @@ class Defaults:
     Attributes:
         constants: the form of each default that is the same in all objects, by its field.
         sent: the names of those, and of the defaults that must be written from each object.
+        stated: for each scalar default that cannot be sent, its entry of the mark, by its field.
     """
 
     def __init__(self, record: Record, is_json: bool) -> None:
         self.constants: dict[Field, Plain] = {}
         self.sent: set[str] = set()
+        self.stated: dict[str, str] = {}
         self._unfit: dict[str, Field] = {}
         if not is_model(record.kind):  # a dataclass has no fields that are not set
             return
@@ -59,6 +70,8 @@ class Defaults:
             outcome = _tried(record, field, place, is_json)
             if outcome is _Outcome.UNFIT:
                 self._unfit[field.name] = _with_given_default(record, field)
+                if type(field.default) in JSON_SCALARS:
+                    self.stated[field.name] = stated_default(field)
                 continue
             self.sent.add(field.name)
             if outcome is not _Outcome.DEPENDS_ON_OBJECT:

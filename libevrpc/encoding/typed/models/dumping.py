@@ -69,7 +69,7 @@ def _has_additions(schema: Schema, defaults_of: DefaultsOf | None) -> bool:
 def _leads_to_additions(hint: Hint, defaults_of: DefaultsOf | None) -> bool:
     """Return True if a hint has a model that may send a field that was not set."""
     inner = [_Additions(each, defaults_of) for each in records_in(hint)]
-    return any(each.constants or each.varying for each in inner)
+    return any(each.constants or each.varying or each.stated for each in inner)
 
 
 def _is_read_back(value: Value, plain: Plain, schema: Schema) -> bool:
@@ -163,6 +163,9 @@ class _Unset:
             ):
                 plain[field.key] = form
                 unset.append(name)
+        for name, entry in additions.stated.items():
+            if name not in fields_set:
+                unset.append(entry)
         if unset:
             self._marks.append((plain, unset))
 
@@ -203,6 +206,7 @@ class _Additions:
     Attributes:
         constants: those that have the same form in all objects, with that form.
         varying: the names of the others.
+        stated: see `Defaults`; only the mark has these.
     """
 
     def __init__(self, record: Record, defaults_of: DefaultsOf | None) -> None:
@@ -210,6 +214,7 @@ class _Additions:
         self._defaults_of = defaults_of
         constants = defaults_of(record).constants if defaults_of else {}
         sent = defaults_of(record).sent if defaults_of else set()
+        self.stated = defaults_of(record).stated if defaults_of else {}
         self.constants = list(constants.items())
         self.varying = []
         for name, field in record.fields.items():

@@ -485,7 +485,16 @@ class _Model:
             for name, part in fields.items():
                 if name in reader.fields:
                     put(written, reader.fields[name].read_path, part)
-        return marked(written, [name for name in fields if name not in self._fields_set])
+        unset = [name for name in fields if name not in self._fields_set]
+        if defaults_of := self._writer.defaults_of:
+            stated = defaults_of(record).stated.items()
+            unset += [entry for name, entry in stated if self._is_left_to_default(name, fields)]
+        return marked(written, unset)
+
+    def _is_left_to_default(self, name: str, fields: dict[str, Plain]) -> bool:
+        """Return True for a field that is not set, not written, and not withheld on purpose."""
+        is_withheld = (id(self._value), name) in self._writer.left_out
+        return not (name in fields or name in self._fields_set or is_withheld)
 
     def _wrong_fields(self, written: Plain) -> tuple[list[str], list[str]]:
         """Return the fields that the model would refuse or change, and those of them to leave out.

@@ -8,6 +8,10 @@ why edition 0.4 sends those too. Such a map begins with a *mark*:
 
 The mark repeats a key of the map. A reader that does not know marks keeps the last value of a key,
 so a server of 0.2.0 accepts the map even if its model forbids unknown keys.
+
+A default that would not pass validation unchanged, as in `rate: float = 0`, is left out
+(defaults.py). The mark then has the entry `rate=0`, and a receiver with another default refuses the
+value. Version 0.3.0 skips that entry, since it names no field.
 """
 
 from __future__ import annotations
@@ -20,7 +24,8 @@ from functools import lru_cache
 from typing import Final
 
 from libevrpc.encoding.typed.contents import found_at, held
-from libevrpc.encoding.typed.other_types import Plain, Value, is_model
+from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value, is_model
+from libevrpc.encoding.typed.problems import UnfitError
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 
 _KEY: Final = "**unset"
@@ -46,6 +51,11 @@ def marked(data: dict[str, Plain], unset: list[str]) -> dict[str, Plain]:
         return data
     first_key = next(iter(data))
     return {_RepeatedKey(first_key): {_KEY: unset}, **data}
+
+
+def stated_default(field: Field) -> str:
+    """Return the entry of a mark that states a field's default, which must be a scalar of JSON."""
+    return f"{field.name}={json.dumps(field.default)}"
 
 
 def names_in_mark(pairs: list[tuple[Plain, Plain]]) -> list[str]:
@@ -78,6 +88,9 @@ class Marks:
         """Let the fields that the marks name count as not set in the value that `data` has become.
 
         Marks are mostly near the top. So this goes level by level, and ends at the last mark.
+
+        Raises:
+            UnfitError: the sender has left out a field, and has another default for it.
         """
         left = deque([(data, value)])
         found = self._found
@@ -120,6 +133,24 @@ class _Objects:
                 part = parts.get(name)
                 if part is field.default or _may_be_unset(field, part):
                     fields_set.discard(name)
+            else:
+                self._check_default(value, name)
+
+    def _check_default(self, model: Value, entry: str) -> None:
+        """Raise UnfitError if an entry of `stated_default` differs from the default in a model."""
+        name, _, text = entry.partition("=")
+        field = self._fields.get(name)
+        if field is None or name in model.__pydantic_fields_set__:
+            return
+        if type(field.default) in JSON_SCALARS and entry == stated_default(field):
+            return
+        with contextlib.suppress(ValueError, RecursionError):  # as 0.0 is for 0
+            if json.loads(text) == held(model, name, None):
+                return
+        raise UnfitError(
+            f"{type(model).__name__}.{name} was not set, and the caller's default for it, {text},"
+            " is not the server's; set the field"
+        )
 
     def fields_of(self, data: dict[Plain, Plain], value: Value) -> Iterable[tuple[Plain, Value]]:
         """Pair the parts of a received map that may hold marks with the fields of its object."""
