@@ -68,7 +68,7 @@ class Rule(Enum):
         "Its value [is sent](types.md#fields-that-were-not-set). The field counts as set only if"
         " the server's default differs",
         "It is left out, so the server's default replaces the caller's",
-        "Upgrade servers to 0.3.0 or later",
+        "Upgrade servers first. Let both sides have the same defaults for partial updates",
         edition="0.4",
         is_silent=True,
     )
@@ -167,7 +167,7 @@ class Rule(Enum):
     SENDS_OWN_JSON_OF_MODELS = Difference(
         "Client",
         "A model in an argument excludes a field, or masks it as a secret or by a serializer",
-        "The value does not travel",
+        "The value does not travel, except in a call by name with a Pydantic dataclass",
         "The handler gets the value that the caller holds",
         "Send a model that lacks the field",
         edition="0.2",

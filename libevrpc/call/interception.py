@@ -132,8 +132,11 @@ def converter(interceptor: _Marked) -> _Marked:
     Args:
         interceptor: a function, a callable object, or the class of such objects.
     """
+    marked: Any = interceptor
+    if isinstance(marked, staticmethod | classmethod):
+        marked = marked.__func__
     try:
-        setattr(interceptor, _CONVERTER_MARK, True)
+        setattr(marked, _CONVERTER_MARK, True)
     except AttributeError:  # a bound method, or an object with slots
         return converter(cast(_Marked, partial(interceptor)))
     return interceptor
@@ -177,7 +180,7 @@ def _has_code(function: object) -> bool:
 
 
 class Chain:
-    """The interceptors of a client or a server; the first one is the outermost. Immutable.
+    """The interceptors of a client or a server, from the outermost to the innermost. Immutable.
 
     A call is `enter`ed, made, and then `leave`s, also if `enter` has raised. The generators are
     driven directly: with contextlib, an interceptor that only yields cost as much as the call.

@@ -8,7 +8,7 @@ import os
 import signal
 import traceback
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.cli.serving import explains_itself, load_beside_probes, load_watched, open_probes, run
 from libevrpc.compat import Rule
@@ -20,9 +20,12 @@ from libevrpc.server.processes.child import Parent
 from libevrpc.server.processes.child_exit import limit_exit
 from libevrpc.server.processes.fork_safety import why_fork_is_refused
 from libevrpc.server.processes.index import set_process_index
-from libevrpc.server.processes.launch import Libraries, Served
+from libevrpc.server.processes.launch import Served
 from libevrpc.server.processes.parent_restart import restart_as_parent, take_handover
 from libevrpc.server.server import RpcServer, parts_of
+
+if TYPE_CHECKING:
+    from libevrpc.server.guesses.libraries import Libraries
 
 log = logging.getLogger("libevrpc.server.processes")
 
@@ -39,6 +42,7 @@ def serve(
     make_empty: Callable[[dict[str, Any]], RpcServer],
     settings: ServerSettings,
     start_method: str | None,
+    has_settings: bool,
 ) -> None:
     """Serve until SIGTERM or SIGINT.
 
@@ -46,31 +50,31 @@ def serve(
         load, settings: see `load_beside_probes`.
         make_empty: returns a server without services, with these further settings.
         start_method: None leaves it to the edition.
+        has_settings: the command line has some, so the program brings no server of its own.
     """
     handover = take_handover()
     command = spawner.Command()
     if handover is not None and os.path.isdir(handover.folder):
         os.chdir(handover.folder)
-    spawns = handover is not None or _is_spawn(start_method, settings)
-    skips_import = handover is not None or (spawns and settings.processes > 1)
+    spawns = _is_spawn(start_method, settings)
+    # A server that the program makes may have other settings, which only its import shows.
+    trusts_settings = start_method == "spawn" or has_settings
+    skips_import = handover is not None or (spawns and trusts_settings and settings.processes > 1)
     with contextlib.ExitStack() as stack:
         libraries = None
         if skips_import:
             server = make_empty(handover.settings if handover else {})
             probes = open_probes(stack, server.settings, handover.probe_fds if handover else [])
             parts_of(server).lifecycle.probes = probes
-        elif spawns:
-            server, probes = load_beside_probes(stack, load, settings)
         else:
-            from libevrpc.server.guesses import libraries as watcher
-
-            libraries = watcher.Libraries()
-            with libraries.watching():
+            libraries = None if spawns else _new_libraries()
+            with libraries.watching() if libraries else contextlib.nullcontext():
                 server, probes = load_beside_probes(stack, load, settings)
         parts = parts_of(server)
         if server.settings.processes > 1 and not parts.state.has_started:
-            # A program that brings its own server may give that another edition.
-            spawns = spawns or _is_spawn(start_method, server.settings)
+            spawns = skips_import or _is_spawn(start_method, server.settings)
+            if not spawns:
+                libraries = libraries or _new_libraries()
             if libraries and not spawns and _may_fork(start_method, server.settings, libraries):
                 parts.start_plan = libraries
             else:
@@ -82,6 +86,12 @@ def serve(
                 parts.start_plan = command
             _restart_on_sighup(server)
         run(server)
+
+
+def _new_libraries() -> Libraries:
+    from libevrpc.server.guesses.libraries import Libraries  # A program that spawns needs no guess.
+
+    return Libraries()
 
 
 def _is_spawn(start_method: str | None, settings: ServerSettings) -> bool:
@@ -186,6 +196,5 @@ def _check_settings(settings: ServerSettings, inheritance: spawner.Inheritance) 
         if (own := repr(getattr(settings, name))) != parents:
             raise ConfigError(
                 f"it has {name} = {own}, and its parent has {parents}. Start the server anew to"
-                " change this setting. If the program sets it, let the program set processes too,"
-                " or pass --start-method auto"
+                " change this setting; if the program sets it, leave out --start-method spawn"
             )

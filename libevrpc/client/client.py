@@ -488,7 +488,8 @@ class RpcClient(ClientBase):
             subclass of `Balancer`, which is instantiated for each service.
         timeout_s: the timeout of calls that set none; 5 seconds by default.
         config: the path of an ini file, such as `config/client.ini`.
-        interceptors: these wrap each call, the first outermost; see docs/howto/interceptors.md.
+        interceptors: these wrap each call, the first outermost, except that converters are
+            innermost; see docs/howto/interceptors.md.
         ssl_context: a TLS context to use instead of the `tls_*_file` settings.
         **settings: any other client setting; see docs/reference/configuration.md.
 

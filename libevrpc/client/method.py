@@ -19,6 +19,7 @@ from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionFactory, ConnectionOptions
 from libevrpc.client.status_retries import StatusRetries
 from libevrpc.clock import monotonic_s
+from libevrpc.compat import DEFAULT_EDITION
 from libevrpc.config.settings import ClientSettings
 from libevrpc.encoding.protobufs import ContentType, message_class, parse_text, parser_of
 from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
@@ -162,7 +163,7 @@ def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
 
 
 def object_method(
-    name: str, content_type: int, result: Any = None, edition: str = ""
+    name: str, content_type: int, result: Any = None, edition: str = DEFAULT_EDITION
 ) -> MethodSpec:
     """Return the spec of a plain object's method.
 
@@ -170,7 +171,7 @@ def object_method(
         name: ``Service.Method``.
         content_type: of request and reply.
         result: type hint of the result; None: any value.
-        edition: of the client; empty: the default one.
+        edition: of the client.
 
     Raises:
         UsageError: the name has no service or no method, or results cannot have that type.
@@ -312,7 +313,7 @@ class _Prpc:
         edition: of the client; it decides how the arguments of calls by name are written.
     """
 
-    def __init__(self, per_method: bool, edition: str = "") -> None:
+    def __init__(self, per_method: bool, edition: str = DEFAULT_EDITION) -> None:
         self.connections: ConnectionFactory = Connection
         self._edition = edition
         self._per_method = per_method
@@ -342,7 +343,9 @@ class _Prpc:
 class _Grpc(_Prpc):
     """gRPC: the same bodies, over HTTP/2."""
 
-    def __init__(self, per_method: bool, scheme: str, authority: str, edition: str = "") -> None:
+    def __init__(
+        self, per_method: bool, scheme: str, authority: str, edition: str = DEFAULT_EDITION
+    ) -> None:
         super().__init__(per_method, edition)
         from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
 

@@ -96,7 +96,7 @@ def decoded_bytes() -> Any:
 def edition() -> Any:
     """Declare the setting `edition` of servers and clients."""
     about = (
-        "set of rules and defaults. A new program should use the newest. The variable"
+        "set of rules and defaults. A new program should give `0.4`. The variable"
         " LIBEVRPC_EDITION sets it for all servers and clients of a program"
     )
     return setting(DEFAULT_EDITION, about, choices=EDITIONS)

@@ -19,6 +19,7 @@ from typing import Annotated, Any, get_args, get_origin
 
 from msgpack import ExtType
 
+from libevrpc.compat import DEFAULT_EDITION
 from libevrpc.encoding.byte_places import from_base64, to_base64
 from libevrpc.encoding.gob.primitives import short_repr
 from libevrpc.encoding.gob.schema import Kind, Schema, Typed, Uint
@@ -326,11 +327,11 @@ def _unfit(value: Any, hint: Any) -> ProtocolError:
 # -- writing --------------------------------------------------------------------------------
 
 
-def to_plain(value: Any, is_argument: bool = False, edition: str = "") -> Any:
+def to_plain(value: Any, is_argument: bool = False, edition: str = DEFAULT_EDITION) -> Any:
     """Return a dataclass or a namespace as a dict, and a `Typed` value without its hint.
 
     Encoders of JSON and msgpack call it for types that they do not have (`default=`). A model
-    within an argument follows the rules of the client's `edition` (empty: the default one), and one
+    within an argument follows the rules of the client's `edition`, and one
     within a result is serialised.
 
     Raises:

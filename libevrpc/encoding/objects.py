@@ -18,6 +18,7 @@ from typing import Any
 
 import msgpack
 
+from libevrpc.compat import DEFAULT_EDITION
 from libevrpc.encoding.byte_places import (
     BytePlaces,
     from_base64,
@@ -95,9 +96,9 @@ def encode_arguments(
     positional: tuple[Any, ...],
     keywords: dict[str, Any],
     content_type: int,
-    edition: str = "",
+    edition: str = DEFAULT_EDITION,
 ) -> bytes:
-    """Write the arguments of a call, by the rules of the client's `edition` or the default one.
+    """Write the arguments of a call, by the rules of the client's `edition`.
 
     Raises:
         RpcError: INVALID_ARGUMENT, a value of a type that no service can get.
@@ -224,7 +225,7 @@ def _pack(
     content_type: int,
     is_argument: bool,
     places: BytePlaces | None,
-    edition: str = "",
+    edition: str = DEFAULT_EDITION,
 ) -> bytes:
     if content_type == ContentType.MSGPACK:
         return bytes(msgpack.packb(value, default=_msgpack_hook(is_argument, edition)))

@@ -117,7 +117,7 @@ class ServerArguments(TypedDict, total=False):
     decoded_bytes_max: int | None
     """Maximum memory that the values of one received message of a typed service may take."""
     edition: str | None
-    """Set of rules and defaults. A new program should use the newest. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
+    """Set of rules and defaults. A new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
 
 
 class ClientArguments(TypedDict, total=False):
@@ -204,4 +204,4 @@ class ClientArguments(TypedDict, total=False):
     decoded_bytes_max: int | None
     """Maximum memory that the values of one received message of a typed service may take."""
     edition: str | None
-    """Set of rules and defaults. A new program should use the newest. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
+    """Set of rules and defaults. A new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""

@@ -52,7 +52,8 @@ class RpcServer:
         processes: the number of serving processes: 1 to 256, by default 1. With more than one,
             `start` forks, so add all services first and start no thread before it.
         config: the path of an ini file, such as `config/server.ini`.
-        interceptors: these wrap each call, the first outermost; see docs/howto/interceptors.md.
+        interceptors: these wrap each call, the first outermost, except that converters are
+            innermost; see docs/howto/interceptors.md.
         ssl_context: a TLS context to use instead of the `tls_*_file` settings.
         ready_check: a plain or async function that each process calls every second. The server is
             not ready until it returns True, nor while it returns False, raises or hangs.

@@ -118,9 +118,13 @@ def test_the_mark_is_found_on_every_kind_of_interceptor():
         @converter
         def marked(self, call): ...
 
+        @converter
+        @classmethod
+        def of_class(cls, call): ...
+
         def plain(self, call): ...
 
-    kinds = [Marked(), Owner(), Owner().marked, converter(Owner().plain)]
+    kinds = [Marked(), Owner(), Owner().marked, Owner.of_class, converter(Owner().plain)]
     kinds += [functools.partial(function, "db"), contextlib.contextmanager(function)]
     unmarked = [Owner().plain, mock.Mock()]
     chain = Chain([*kinds, *unmarked])
@@ -238,6 +242,12 @@ def test_an_iterator_is_never_sent_as_empty(rpc_serve, caplog, wire, hint, kind)
     assert "@libevrpc.converter" in caplog.text
 
 
+def test_a_result_that_is_an_iterator_may_be_logged(rpc_serve):
+    source = typed(list[int], lambda: map(int, "12"))
+    served = rpc_serve(source, interceptors=[Outcomes()], edition="0.4")
+    assert served.client.call("Source.get") == [1, 2]
+
+
 def test_an_interceptor_keeps_the_controller_of_a_call_that_has_ended(rpc_serve):
     calls, controllers = [], []
 
@@ -254,12 +264,13 @@ def test_an_interceptor_keeps_the_controller_of_a_call_that_has_ended(rpc_serve)
 # -- the log of the guesses -------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("edition", ["0.3", "0.4"])
 @pytest.mark.parametrize("spelling", [through_a_helper, delegating, managed])
-def test_the_log_names_an_interceptor_that_is_denied_a_result_once(rpc_serve, caplog, spelling):
+def test_the_log_names_one_that_is_denied_a_result_once(rpc_serve, caplog, spelling, edition):
     def only_before(call): ...
 
     interceptors = [copy_of(spelling), only_before, converter(after(id))]
-    served = rpc_serve(unsendable(), interceptors=interceptors)
+    served = rpc_serve(unsendable(), interceptors=interceptors, edition=edition)
     for method in ("get", "wait", "get"):
         assert served.client.future(f"Source.{method}").exception()
     (warning,) = warnings_in(caplog)

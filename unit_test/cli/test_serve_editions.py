@@ -69,10 +69,16 @@ def test_edition_0_4_imports_no_guess(start, serve, monkeypatch, words, edition,
     assert ("libevrpc.server.guesses" in program.log) is guesses
 
 
-def test_a_server_that_sets_edition_0_4_itself_is_spawned(start, serve):
-    (serve.folder / "setup").write_text(OWN_SERVER.format(edition="0.4"))
+@pytest.mark.parametrize(
+    ("own", "variable", "expected"),
+    [("0.4", "", SPAWNED), ("0.2", "0.4", FORKED), (None, "0.4", SPAWNED)],
+)
+def test_the_programs_own_server_decides(start, serve, monkeypatch, own, variable, expected):
+    (serve.folder / "setup").write_text(OWN_SERVER.format(edition=own))
+    monkeypatch.setenv("LIBEVRPC_EDITION", variable)
+    monkeypatch.setenv("LIBEVRPC_SERVER_PROCESSES", "2")  # The program has its own `listen`.
     program = start("model:make").listening()
-    assert ask_each(program, "Model.who") == SPAWNED
+    assert ask_each(program, "Model.who") == expected
 
 
 def test_a_wrong_edition_names_its_flag(capsys):

@@ -230,6 +230,61 @@ def test_a_scalar_default_that_cannot_travel_must_be_the_servers(hint, own, same
     assert arrived(other, rate=other).rate == hint(other)
 
 
+class Lowering(BaseModel):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def _lower(cls, data):
+        return data | {"currency": data["currency"].lower()} if "currency" in data else data
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("base", "hint", "own", "other"),
+    [(Lowering, str, "JPY", "USD"), (ByValue, Colour, Colour.RED, Colour.BLUE)],
+)
+def test_a_default_that_the_model_would_change_is_not_replaced(base, hint, own, other, kind):
+    callers, servers = (
+        create_model("Money", __base__=base, amount=(int, ...), currency=(hint, default))
+        for default in (own, other)
+    )
+    assert crossed(callers, callers, callers(amount=5), kind).model_fields_set == {"amount"}
+    with pytest.raises(RpcError, match="currency was not set"):
+        crossed(callers, servers, callers(amount=5), kind)
+
+
+class Noting(BaseModel):
+    _given: set[str] = pydantic.PrivateAttr(default_factory=set)
+
+    @pydantic.model_validator(mode="after")
+    def _note(self):
+        self._given = set(self.model_fields_set)
+        return self
+
+
+@BOTH
+@pytest.mark.usefixtures("both_ways")
+@pytest.mark.parametrize(
+    "place", sorted(PLACES.keys() - {"union", "union in a model", "union with bytes"})
+)
+def test_the_servers_validators_do_not_see_a_default_that_both_sides_have(place, kind):
+    more = {"tags": (list[str], []), "colour": (Colour, Colour.RED)}
+    own = money("JPY", email=(str | None, None), limit=(int, 0), **more)
+    lower = Annotated[str | None, AfterValidator(lambda text: text.lower())]
+    servers = money("JPY", Noting, email=(lower, None), limit=(int, Field(0, gt=0)), **more)
+    hint, around, _ = PLACES[place](own)
+    servers_hint, _, inner = PLACES[place](servers)
+    found = inner(crossed(hint, servers_hint, around(own(amount=500)), kind))
+    assert found._given == found.model_fields_set == {"amount"}  # noqa: SLF001
+
+
+def test_a_default_is_kept_for_a_map_or_a_sender_that_needs_it():
+    yen = money("JPY")
+    whole = {"amount": 500, "currency": "JPY"}
+    assert crossed(one(yen), one(Any), one(yen)(x=yen(amount=500))).x == whole
+    text = b'{"amount": {"**unset": ["currency"]}, "amount": 500, "currency": "JPY"}'
+    assert Codec(money("JPY", Noting)).decode(text, JSON)._given == whole.keys()  # noqa: SLF001
+
+
 @pytest.mark.parametrize("entry", ["x=", "x=[[[[", "x=" + "[" * 100_000, "x=NaN"], ids=len)
 def test_a_damaged_default_in_a_mark_is_refused(entry):
     mark = json.dumps({"**unset": ["unknown=1", entry]})

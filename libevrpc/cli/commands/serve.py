@@ -164,7 +164,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
         _end_with_pipe(given.reloader_fd, lambda: any(server.stopping for server in made))
     try:
         if system.is_linux:
-            serving_processes.serve(load, make_empty, settings, given.chosen_method)
+            has_settings = bool(_server_flags(given.config, arguments))
+            serving_processes.serve(load, make_empty, settings, given.chosen_method, has_settings)
         else:
             serving.serve(load, settings)
     except Exception as exc:
@@ -251,15 +252,21 @@ def _called(factory: Callable[[], Any], target: str) -> Any:
     return factory()
 
 
+def _server_flags(config: str | None, settings: dict[str, Any]) -> list[str]:
+    """Return the given flags that are only for a server which this command makes."""
+    names = [name for name in settings if name != "edition"] + (["config"] if config else [])
+    return [f"--{name.replace('_', '-')}" for name in names]
+
+
 def _server_for(found: list[Any], config: str | None, settings: dict[str, Any]) -> RpcServer:
     from libevrpc.server.server import RpcServer
 
     if servers := [each for each in found if isinstance(each, RpcServer)]:
-        if found[1:] or config or settings.keys() - {"edition"}:
+        if wrong := ["the other targets"] if found[1:] else _server_flags(config, settings):
             raise UsageError(
-                "an RpcServer has its services and settings already: give no other target and no"
-                " setting. It reads the variables LIBEVRPC_SERVER_*, and takes arguments such as"
-                " RpcServer(processes=2)"
+                f"an RpcServer has its services and settings already: leave out {', '.join(wrong)}."
+                f" It reads the variables LIBEVRPC_SERVER_* and the file in {CONFIG_VARIABLE}, and"
+                " takes arguments such as RpcServer(processes=2)"
             )
         return servers[0]
     if not found:

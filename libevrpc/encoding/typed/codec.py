@@ -25,7 +25,7 @@ from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, unfit_for
 from libevrpc.encoding.typed.readers import Reader
 from libevrpc.encoding.typed.record_form import RecordForm
 from libevrpc.encoding.typed.records import KEPT_MAX, record_of
-from libevrpc.encoding.typed.untyped import stays_with_caller, write_untyped
+from libevrpc.encoding.typed.untyped import write_untyped
 from libevrpc.encoding.typed.writing import (
     JSON,
     MSGPACK,
@@ -33,6 +33,7 @@ from libevrpc.encoding.typed.writing import (
     Reading,
     Writing,
     Written,
+    stays_with_caller,
     to_bytes,
     to_plain,
 )
@@ -254,16 +255,11 @@ def _may_be_deep(form: Form) -> bool:
 # -- values whose annotation the sender does not know -----------------------------------------
 
 
-def _writing(purpose: Purpose, edition: str, is_json: bool = False) -> Writing:
-    """Return how the functions below write. An empty `edition` is the default one."""
-    return Writing(purpose, is_json, edition or DEFAULT_EDITION)
-
-
 def encode(
     value: Value,
     content_type: int,
     purpose: Purpose = Purpose.ARGUMENT,
-    edition: str = "",
+    edition: str = DEFAULT_EDITION,
 ) -> bytes:
     """Write a value of a request by its own type.
 
@@ -272,7 +268,7 @@ def encode(
     """
     if content_type not in (MSGPACK, JSON):
         raise values.unsupported(content_type, Errno.BAD_REQUEST)
-    how = _writing(purpose, edition, content_type == JSON)
+    how = Writing(purpose, content_type == JSON, edition)
     try:
         return to_bytes(write_untyped(value, how), how.is_json)
     except _INVALID as exc:
@@ -298,7 +294,7 @@ def check_by_name(request: Value, edition: str) -> None:
         kind: Hint = type(each)
         if plan := _plan_for_checks(kind):
             try:
-                plan.check_argument(each, _writing(Purpose.ARGUMENT, edition))
+                plan.check_argument(each, Writing(Purpose.ARGUMENT, False, edition))
             except UnfitError as error:
                 text = _text_of(error, kind.__name__)
                 raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
@@ -321,7 +317,7 @@ def _plan_for_checks(kind: type) -> PostInitPlan | None:
 
 def to_builtins(value: Value, is_argument: bool, edition: str) -> Plain:
     """Return a part of a plain object's message in the types of msgpack; else as it is."""
-    how = _writing(Purpose.BY_NAME if is_argument else Purpose.RESULT, edition)
+    how = Writing(Purpose.BY_NAME if is_argument else Purpose.RESULT, False, edition)
     try:
         if not is_argument and is_model(type(value)):  # `result=` may read it back
             written = PydanticForm(type(value), "").write(value, how)
@@ -336,7 +332,7 @@ def to_builtins(value: Value, is_argument: bool, edition: str) -> Plain:
 
 def names_left_out(kind: type, edition: str) -> list[str]:
     """Return the fields of a class that a call by name leaves with its caller."""
-    how = _writing(Purpose.BY_NAME, edition)
+    how = Writing(Purpose.BY_NAME, False, edition)
     fields = place_of(kind).fields
     return [each.name for each in fields if stays_with_caller(each, how)]
 

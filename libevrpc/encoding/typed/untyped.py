@@ -10,7 +10,6 @@ from uuid import UUID
 import msgspec
 from msgspec.msgpack import Ext
 
-from libevrpc.compat import Rule
 from libevrpc.encoding.typed.other_types import (
     SCALARS,
     TIMES,
@@ -25,8 +24,8 @@ from libevrpc.encoding.typed.other_types import (
 )
 from libevrpc.encoding.typed.own_types import REGISTERED, conversion_for
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
-from libevrpc.encoding.typed.records import Field, Record, record_of
-from libevrpc.encoding.typed.writing import Purpose, Writing, Written, unwrapped
+from libevrpc.encoding.typed.records import Record, record_of
+from libevrpc.encoding.typed.writing import Purpose, Writing, Written, stays_with_caller, unwrapped
 
 _AS_THEY_ARE = SCALARS - TIMES
 _CONTAINERS = frozenset({dict, list, tuple})
@@ -162,14 +161,6 @@ def _fields_of(value: Value, record: Record, how: Writing) -> Plain:
     if record.is_array:
         return tuple(found.values())
     return found
-
-
-def stays_with_caller(field: Field, how: Writing) -> bool:
-    """Return True for an excluded field that an argument leaves out even if it can be sent."""
-    # A tag can have only its default, and a union needs it to find the class.
-    if not field.may_stay_local or field.is_tag or how.is_result:
-        return False
-    return Rule.KEEPS_EXCLUDED_FIELDS.holds(how.edition)
 
 
 def _simplest(value: Value, how: Writing) -> Value:

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 from msgspec.msgpack import Ext
 
-from libevrpc.compat import DEFAULT_EDITION
+from libevrpc.compat import DEFAULT_EDITION, Rule
 from libevrpc.encoding.buffers import SHARED_BYTES_MIN, array_head
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.encoding.typed.other_types import (
@@ -23,7 +23,7 @@ from libevrpc.encoding.typed.other_types import (
     simplified,
 )
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
-from libevrpc.encoding.typed.records import record_of
+from libevrpc.encoding.typed.records import Field, record_of
 from libevrpc.net.pieces import Frame, Part, Pieces
 
 MSGPACK: Final = int(ContentType.MSGPACK)
@@ -70,6 +70,14 @@ class Writing(NamedTuple):
     def is_result(self) -> bool:
         """Whether the value goes from a server to its caller."""
         return self.purpose is Purpose.RESULT or self.purpose is Purpose.HTTP_RESULT
+
+
+def stays_with_caller(field: Field, how: Writing) -> bool:
+    """Return True for an excluded field that an argument leaves out even if it can be sent."""
+    # A tag can have only its default, and a union needs it to find the class.
+    if not field.may_stay_local or field.is_tag or how.is_result:
+        return False
+    return Rule.KEEPS_EXCLUDED_FIELDS.holds(how.edition)
 
 
 class Reading(NamedTuple):

@@ -19,6 +19,7 @@ from libevrpc.errors import RpcError
 from libevrpc.server.calls.call import DEFERRED, ServerCall, call_of
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.intercepted import InterceptedCall
+from libevrpc.server.calls.reply_checks import ReplyChecks
 from libevrpc.server.services.methods import END_OF_STREAM, MethodEntry
 
 _Dump = Callable[[Any], Any] | None
@@ -36,9 +37,9 @@ class ServerChain(Chain):
     def __init__(self, interceptors: Iterable[Interceptor], edition: str) -> None:
         super().__init__(interceptors)
         self.call_class: Callable[[ServerCall, object, Any], InterceptedCall] = InterceptedCall
-        self.checks: object = frozenset(range(self.first_converter))
+        self.checks = ReplyChecks(self, range(self.first_converter))
         if Rule.CHECKS_REPLY_LAST.holds(edition):
-            self.checks = frozenset()
+            self.checks = ReplyChecks(self, ())
         elif self.first_converter and not Rule.ONLY_MARKED_CONVERTERS.holds(edition):
             from libevrpc.server.guesses.check_points import CheckPoints
             from libevrpc.server.guesses.guessed_call import GuessedCall

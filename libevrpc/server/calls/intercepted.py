@@ -6,16 +6,18 @@ a result that cannot be sent. It is encoded again only after one of them has use
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Iterator
 from copy import copy
 from typing import Any
 
 from libevrpc.call.interception import Call
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.engine import Outcome
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import ServerController
+from libevrpc.server.calls.reply_checks import ReplyChecks
 from libevrpc.server.services.methods import END_OF_STREAM, MethodEntry
 
 log = get_logger(__name__)
@@ -36,9 +38,6 @@ _ENCODED_AGAIN = (
 class InterceptedCall(Call):
     """A call as the interceptors of a server see it.
 
-    Args:
-        checked: the indexes of the interceptors that are resumed only after a check of the reply.
-
     Attributes:
         server_call: the call itself.
         outcome: the reply or its error, once the response has been encoded.
@@ -47,7 +46,7 @@ class InterceptedCall(Call):
 
     __slots__ = (
         "_body",
-        "_checked",
+        "_checks",
         "_controller",
         "_encoded",
         "_extras",
@@ -58,7 +57,7 @@ class InterceptedCall(Call):
         "was_set",
     )
 
-    def __init__(self, call: ServerCall, arguments: object, checked: Container[int]) -> None:
+    def __init__(self, call: ServerCall, arguments: object, checks: ReplyChecks) -> None:
         request = call.request
         # The interceptors may change the metadata, and the handler gets what they leave.
         metadata = request.user_fields = request.user_fields or {}
@@ -67,7 +66,7 @@ class InterceptedCall(Call):
         self.outcome: Outcome | None = None
         self.was_read = False
         self.was_set = True
-        self._checked = checked
+        self._checks = checks
         self._controller: ServerController | None = None
         self._replaced: RpcError | None = None  # the controller's failure when a response was set
         # These three are set together with `outcome`, which was made of them.
@@ -118,11 +117,14 @@ class InterceptedCall(Call):
         if entered:
             if entered[-1] is None:  # it has only run before the call
                 return
-            if len(entered) - 1 not in self._checked:
-                self.skip_check(len(entered) - 1)
+            if len(entered) - 1 not in self._checks.indexes:
+                if self.outcome is None and not self.streams_responses:
+                    self._checks.note_unchecked(len(entered) - 1)
                 return
         if self.outcome is None:
             self.encode(extras)
+            if isinstance(self.outcome, RpcError) and not self.streams_responses:
+                self._checks.log_denied(entered)
         else:
             self.follow_changes(extras)
         self.was_read = False
@@ -131,9 +133,6 @@ class InterceptedCall(Call):
             self._replace_extras(extras)
         if isinstance(self.outcome, RpcError):
             raise copy(self.outcome)  # a traceback on the original would make a cycle
-
-    def skip_check(self, index: int) -> None:
-        """Note that the interceptor with this index gets the response unchecked."""
 
     def _is_left_to(self, controller: ServerController) -> bool:
         """Raise the controller's failure unless it is replaced; return True if it has deferred."""
@@ -161,7 +160,9 @@ class InterceptedCall(Call):
             if self.was_set:
                 self.encode(extras)
             return
-        if not self.was_set and type(self.stored_response) in SCALARS:
+        response = self.stored_response
+        # Reading cannot change a scalar, nor an iterator that the first encoding has used up.
+        if not self.was_set and (type(response) in SCALARS or isinstance(response, Iterator)):
             return
         earlier, earlier_body = self._encoded, self._body
         was_valid = not isinstance(self.outcome, RpcError)
@@ -171,8 +172,9 @@ class InterceptedCall(Call):
         is_same = self._body is not None and self._body == earlier_body
         if not (is_same or isinstance(self.outcome, RpcError)) and _holds_iterator(earlier):
             self.fail_as_exhausted()
-        if was_valid and isinstance(self.outcome, RpcError):
-            log.warning(_ENCODED_AGAIN, self.server_call.entry.label)
+        entry = self.server_call.entry
+        if was_valid and isinstance(self.outcome, RpcError) and entry.warnings.due(monotonic_s()):
+            log.warning(_ENCODED_AGAIN, entry.label)
 
     def fail_as_exhausted(self) -> None:
         """Fail the call, because its response cannot be read a second time."""

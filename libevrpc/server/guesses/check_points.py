@@ -17,6 +17,7 @@ from types import CodeType
 from typing import Any
 
 from libevrpc.call.interception import Chain, Interceptor
+from libevrpc.server.calls.reply_checks import ReplyChecks, is_built_in
 
 log = logging.getLogger(__name__)
 
@@ -25,55 +26,29 @@ _UNCHECKED = (
     " it with @libevrpc.converter if it converts results. Otherwise set edition = 0.4, in which it"
     " gets the error"
 )
-_DENIED = (
-    "interceptor %s gets an error in place of a result that cannot be sent. If it is to convert"
-    " such results, mark it with @libevrpc.converter"
-)
 _READS = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
 _WRITES = frozenset({"STORE_ATTR", "STORE_SUBSCR", "STORE_SLICE", "DELETE_ATTR", "DELETE_SUBSCR"})
 _NO_NEXT = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACK")
 """How the names of the instructions begin after which the following one does not run."""
 
 
-class CheckPoints:
+class CheckPoints(ReplyChecks):
     """What a server guesses of those of its interceptors that are not marked. Any thread.
 
     Attributes:
-        indexes: of those that are resumed only after a check of the reply.
         observers: how many of the outermost ones are built in, and so never change a result.
     """
 
     def __init__(self, chain: Chain) -> None:
         unmarked = chain.interceptors[: chain.first_converter]
-        self.indexes = _checked_indexes(unmarked)
-        self.observers = len(list(takewhile(_is_built_in, unmarked)))
-        # A name leaves these when it is logged, and only one thread can take it.
-        self._unchecked = {
-            index: _name_of(each) for index, each in enumerate(unmarked) if not _is_built_in(each)
-        }
-        self._denied = self._unchecked.copy()
+        super().__init__(chain, _checked_indexes(unmarked))
+        self.observers = len(list(takewhile(is_built_in, unmarked)))
+        self._unchecked = self.names.copy()
 
-    def log_unchecked(self, index: int) -> None:
-        """Log once that an unmarked interceptor has ended before the check of a reply."""
+    def note_unchecked(self, index: int) -> None:
+        """See `ReplyChecks`. The log names an unmarked interceptor once."""
         if name := self._unchecked.pop(index, ""):
             log.warning(_UNCHECKED, name)
-
-    def log_denied(self, entered: Sequence[object]) -> None:
-        """Log once for each of these unmarked interceptors that it is denied a result."""
-        for index, each in enumerate(entered):
-            if each is not None and (name := self._denied.pop(index, "")):
-                log.warning(_DENIED, name)
-
-
-def _name_of(interceptor: Any) -> str:
-    while isinstance(interceptor, partial):
-        interceptor = interceptor.func
-    return str(getattr(interceptor, "__qualname__", type(interceptor).__qualname__))
-
-
-def _is_built_in(interceptor: Interceptor) -> bool:
-    is_ours = getattr(interceptor, "__module__", "") == "libevrpc.interceptors"
-    return is_ours and not hasattr(interceptor, "__wrapped__")
 
 
 def _checked_indexes(interceptors: Sequence[Interceptor]) -> frozenset[int]:

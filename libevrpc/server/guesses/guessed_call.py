@@ -15,14 +15,9 @@ class GuessedCall(InterceptedCall):
     __slots__ = ("_points", "_snapshot")
 
     def __init__(self, call: ServerCall, arguments: object, points: CheckPoints) -> None:
-        InterceptedCall.__init__(self, call, arguments, points.indexes)
+        InterceptedCall.__init__(self, call, arguments, points)
         self._points = points
         self._snapshot: Snapshot | None = None  # of the response that `outcome` was made of
-
-    def skip_check(self, index: int) -> None:
-        """See `InterceptedCall`. The log names an interceptor that the guess has let pass."""
-        if self.outcome is None and not self.streams_responses:
-            self._points.log_unchecked(index)
 
     def follow_changes(self, extras: Extras) -> None:
         """Encode the response again if it has changed, or may have."""
@@ -53,8 +48,6 @@ class GuessedCall(InterceptedCall):
         InterceptedCall.encode(self, extras, may_be_closed=may_be_closed)
         if may_be_closed and self.outcome is earlier:
             return
-        if isinstance(self.outcome, RpcError) and not self.streams_responses:
-            self._points.log_denied(self.entered)
         self._snapshot = None
         may_be_changed = len(self.entered) > self._points.observers
         if may_be_changed and type(self.stored_response) not in SCALARS:

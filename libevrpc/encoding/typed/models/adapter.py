@@ -106,16 +106,19 @@ class Adapter:
         marks = Marks()
         if is_json:
             data = json.loads(message, object_pairs_hook=marks.map_of)
+            marks.drop_defaults(data, self.schema.place)
             text: str | bytes = _as_json(data)
         else:
             try:
                 data = load_json_types(message, object_pairs_hook=marks.map_of)
+                marks.drop_defaults(data, self.schema.place)
                 text = quick_json(data)
             except (TypeError, ValueError):
                 marks = Marks()
                 data = msgpack.unpackb(
                     message, object_pairs_hook=marks.map_of, strict_map_key=False
                 )
+                marks.drop_defaults(data, self.schema.place)
                 text = _as_json(data)
         value = self.schema.read(text)
         marks.apply(data, value)

@@ -26,7 +26,6 @@ from libevrpc.encoding.typed.contents import holds, is_iterator, objects_in
 from libevrpc.encoding.typed.models.schemas import dump_scalar, nodes_in, schema_of, to_json
 from libevrpc.encoding.typed.models.unset import stated_default
 from libevrpc.encoding.typed.other_types import (
-    JSON_SCALARS,
     SCALARS,
     Plain,
     Value,
@@ -70,8 +69,8 @@ class Defaults:
             outcome = _tried(record, field, place, is_json)
             if outcome is _Outcome.UNFIT:
                 self._unfit[field.name] = _with_given_default(record, field)
-                if type(field.default) in JSON_SCALARS:
-                    self.stated[field.name] = stated_default(field)
+                if entry := stated_default(field):
+                    self.stated[field.name] = entry
                 continue
             self.sent.add(field.name)
             if outcome is not _Outcome.DEPENDS_ON_OBJECT:

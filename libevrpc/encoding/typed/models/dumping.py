@@ -23,7 +23,7 @@ from libevrpc.encoding.typed.contents import COLLECTIONS, holds
 from libevrpc.encoding.typed.models.defaults import DefaultsOf
 from libevrpc.encoding.typed.models.instances import Faults, has_faults
 from libevrpc.encoding.typed.models.schemas import Schema, quick_json, schema_of, schema_of_field
-from libevrpc.encoding.typed.models.unset import marked
+from libevrpc.encoding.typed.models.unset import MAY_DROP, marked
 from libevrpc.encoding.typed.other_types import SCALARS, Plain, Value, is_model
 from libevrpc.encoding.typed.places import hints_in, holds_records, records_in
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, is_serializer, record_of
@@ -195,7 +195,7 @@ class _Unset:
     def mark(self) -> None:
         """Put the marks into the dump. A repeated key would confuse its reading, so do it last."""
         for data, names in self._marks:
-            with_mark = marked(data, names)
+            with_mark = marked(data, [MAY_DROP, *names] if self._defaults_of else names)
             data.clear()
             data.update(with_mark)
 

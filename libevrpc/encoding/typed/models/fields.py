@@ -38,7 +38,7 @@ from libevrpc.encoding.typed.models.schemas import (
     to_json,
 )
 from libevrpc.encoding.typed.models.subclasses import sends_subclasses
-from libevrpc.encoding.typed.models.unset import marked
+from libevrpc.encoding.typed.models.unset import MAY_DROP, marked, stated_default
 from libevrpc.encoding.typed.other_types import (
     JSON_SCALARS,
     SCALARS,
@@ -62,8 +62,7 @@ from libevrpc.encoding.typed.records import (
     record_of,
     records_among,
 )
-from libevrpc.encoding.typed.untyped import stays_with_caller
-from libevrpc.encoding.typed.writing import Purpose, Writing
+from libevrpc.encoding.typed.writing import Purpose, Writing, stays_with_caller
 from libevrpc.errors import with_article
 
 _ABSENT = object()
@@ -486,15 +485,19 @@ class _Model:
                 if name in reader.fields:
                     put(written, reader.fields[name].read_path, part)
         unset = [name for name in fields if name not in self._fields_set]
-        if defaults_of := self._writer.defaults_of:
-            stated = defaults_of(record).stated.items()
-            unset += [entry for name, entry in stated if self._is_left_to_default(name, fields)]
+        if self._writer.defaults_of:
+            unset += filter(None, map(stated_default, self._left_to_default(fields)))
+            # An attempt that sends all defaults has found that the value needs them.
+            if unset and not self._writer.current.sends_defaults:
+                unset.insert(0, MAY_DROP)
         return marked(written, unset)
 
-    def _is_left_to_default(self, name: str, fields: dict[str, Plain]) -> bool:
-        """Return True for a field that is not set, not written, and not withheld on purpose."""
-        is_withheld = (id(self._value), name) in self._writer.left_out
-        return not (name in fields or name in self._fields_set or is_withheld)
+    def _left_to_default(self, written: dict[str, Plain]) -> Iterator[Field]:
+        """Yield the fields that are not set, not written, and not withheld on purpose."""
+        for name, field in self._record.fields.items():
+            is_withheld = field.is_excluded or (id(self._value), name) in self._writer.left_out
+            if not (name in written or name in self._fields_set or is_withheld):
+                yield field
 
     def _wrong_fields(self, written: Plain) -> tuple[list[str], list[str]]:
         """Return the fields that the model would refuse or change, and those of them to leave out.

@@ -9,9 +9,12 @@ why edition 0.4 sends those too. Such a map begins with a *mark*:
 The mark repeats a key of the map. A reader that does not know marks keeps the last value of a key,
 so a server of 0.2.0 accepts the map even if its model forbids unknown keys.
 
-A default that would not pass validation unchanged, as in `rate: float = 0`, is left out
-(defaults.py). The mark then has the entry `rate=0`, and a receiver with another default refuses the
-value. Version 0.3.0 skips that entry, since it names no field.
+Edition 0.4 adds two kinds of entries. Version 0.3.0 skips both, since they name no field.
+
+- `?` lets the receiver drop the named fields for which it has the same default. Its validators then
+  see them as not given, as those of the sender did.
+- `rate=0` states a default that is left out because validation would change or refuse it
+  (defaults.py). A receiver with another default refuses the value.
 """
 
 from __future__ import annotations
@@ -20,19 +23,23 @@ import contextlib
 import json
 from collections import deque
 from collections.abc import Iterable, Mapping, Set
+from enum import Enum
 from functools import lru_cache
 from typing import Final
 
 from libevrpc.encoding.typed.contents import found_at, held
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value, is_model
+from libevrpc.encoding.typed.places import Place, places_in
 from libevrpc.encoding.typed.problems import UnfitError
-from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
+from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, literals_of, record_of
 
 _KEY: Final = "**unset"
 MARK: Final = _KEY.encode()
 """A message without these bytes has no mark."""
+MAY_DROP: Final = "?"
 _CONTAINERS = frozenset({dict, list})
 _TEXT = frozenset({str})
+_NO_DEFAULT = None, object()
 
 
 class _RepeatedKey(str):
@@ -54,8 +61,13 @@ def marked(data: dict[str, Plain], unset: list[str]) -> dict[str, Plain]:
 
 
 def stated_default(field: Field) -> str:
-    """Return the entry of a mark that states a field's default, which must be a scalar of JSON."""
-    return f"{field.name}={json.dumps(field.default)}"
+    """Return the entry of a mark that states a field's default; empty if that is no scalar."""
+    default = _by_value(field.default)
+    return f"{field.name}={json.dumps(default)}" if type(default) in JSON_SCALARS else ""
+
+
+def _by_value(value: Value) -> Value:
+    return value.value if isinstance(value, Enum) else value
 
 
 def names_in_mark(pairs: list[tuple[Plain, Plain]]) -> list[str]:
@@ -71,18 +83,60 @@ def names_in_mark(pairs: list[tuple[Plain, Plain]]) -> list[str]:
 
 
 class Marks:
-    """The marks of one message. Its reader calls `map_of` for each map, and then `apply`."""
+    """The marks of one message.
+
+    Its reader calls `map_of` for each map, `drop_defaults` before the validation, and then `apply`.
+    """
 
     def __init__(self) -> None:
         # Each map stays here with its names, so that its id stays unique.
         self._found: dict[int, tuple[dict[Plain, Plain], list[str]]] = {}
+        self._droppable = 0  # how many of them have the entry `MAY_DROP`
 
     def map_of(self, pairs: list[tuple[Plain, Plain]]) -> dict[Plain, Plain]:
         """Return a received map, and note its mark; the `object_pairs_hook` of a decoder."""
         data = dict(pairs)
         if len(data) != len(pairs) and (names := names_in_mark(pairs)):
             self._found[id(data)] = (data, names)
+            self._droppable += names[0] == MAY_DROP
         return data
+
+    def drop_defaults(self, data: Plain, place: Place) -> None:
+        """Remove the unset fields that have the defaults of the receiver, where marks allow it."""
+        left = deque([(data, place)])
+        while left and self._droppable:
+            data, place = left.popleft()
+            if type(data) not in _CONTAINERS:
+                continue
+            place = _within_roots(place)
+            if type(data) is list:
+                left += zip(data, map(place.item, range(len(data))), strict=True)
+                continue
+            if (mark := self._found.get(id(data))) and mark[1][0] == MAY_DROP:
+                self._droppable -= 1
+                self._drop_from(data, mark[1], place)
+            if not _CONTAINERS.isdisjoint(map(type, data.values())):
+                left += zip(data.values(), map(place.field_or_entry, data), strict=True)
+
+    def _drop_from(self, data: dict[Plain, Plain], names: list[str], place: Place) -> None:
+        # Without a tag, fewer fields could make a union choose another member.
+        if place.is_open or place.is_ambiguous:
+            return
+        records = place.records_for_data(data)
+        if len(records) != 1:
+            return
+        defaults = _plain_defaults(records[0])
+        kept = []
+        for name in names[1:]:
+            key, default = defaults.get(name, _NO_DEFAULT)
+            if key in data and type(data[key]) is type(default) and data[key] == default:
+                del data[key]
+            else:
+                kept.append(name)
+        if kept:
+            names[:] = kept
+        else:
+            del self._found[id(data)]
 
     def apply(self, data: Plain, value: Value) -> None:
         """Let the fields that the marks name count as not set in the value that `data` has become.
@@ -111,6 +165,30 @@ class Marks:
                     left += objects.fields_of(data, value)
             elif isinstance(value, Mapping):
                 left += _entries_of(data, value)
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def _within_roots(place: Place) -> Place:
+    """Return the place of the root if a place has only a `RootModel`; else the place itself."""
+    records = list(place.records.values())
+    if len(records) != 1 or place.has_alternatives or not records[0].is_root_model:
+        return place
+    [(_, root)] = places_in(records[0])
+    return root
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def _plain_defaults(record: Record) -> dict[str, tuple[Plain, Plain]]:
+    """Return the key and the default of each field whose default is a scalar or empty."""
+    found: dict[str, tuple[Plain, Plain]] = {}
+    for name, field in record.fields.items():
+        # A `Literal` may be the tag that a union needs.
+        if not is_model(record.kind) or len(field.read_path) > 1 or literals_of(field.hint):
+            continue
+        default = field.make_default() if field.starts_empty else _by_value(field.default)
+        if type(default) in JSON_SCALARS or (type(default) in _CONTAINERS and not default):
+            found[name] = field.read_path[0], default
+    return found
 
 
 class _Objects:
@@ -142,10 +220,10 @@ class _Objects:
         field = self._fields.get(name)
         if field is None or name in model.__pydantic_fields_set__:
             return
-        if type(field.default) in JSON_SCALARS and entry == stated_default(field):
+        if entry == stated_default(field):
             return
         with contextlib.suppress(ValueError, RecursionError):  # as 0.0 is for 0
-            if json.loads(text) == held(model, name, None):
+            if json.loads(text) == _by_value(held(model, name, None)):
                 return
         raise UnfitError(
             f"{type(model).__name__}.{name} was not set, and the caller's default for it, {text},"
