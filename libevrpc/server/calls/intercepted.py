@@ -121,10 +121,9 @@ class InterceptedCall(Call):
                 if self.outcome is None and not self.streams_responses:
                     self._checks.note_unchecked(len(entered) - 1)
                 return
-        if self.outcome is None:
+        is_first = self.outcome is None
+        if is_first:
             self.encode(extras)
-            if isinstance(self.outcome, RpcError) and not self.streams_responses:
-                self._checks.log_denied(entered)
         else:
             self.follow_changes(extras)
         self.was_read = False
@@ -132,6 +131,8 @@ class InterceptedCall(Call):
         if extras != self._extras and not isinstance(self.outcome, RpcError):
             self._replace_extras(extras)
         if isinstance(self.outcome, RpcError):
+            if is_first and not self.streams_responses:
+                self._checks.log_denied(entered)
             raise copy(self.outcome)  # a traceback on the original would make a cycle
 
     def _is_left_to(self, controller: ServerController) -> bool:
