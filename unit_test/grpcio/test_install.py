@@ -1,7 +1,6 @@
 """`install` and `libevrpc run`. Each test has a process of its own, since they change `grpc`."""
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -74,8 +73,7 @@ def run(tmp_path):
             check=False,
         )
         assert done.returncode == status, done.stderr
-        # Each server of the default edition logs this line, which has its own tests.
-        return done.stdout.split(), re.sub("unlike on grpcio, .*\n", "", done.stderr)
+        return done.stdout.split(), done.stderr
 
     return run_program
 

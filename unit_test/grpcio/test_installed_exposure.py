@@ -276,13 +276,19 @@ def test_the_warning_names_only_what_was_not_asked_for(start, caplog, settings, 
     assert named == ([] if public is None else [public])
 
 
-def test_the_warning_stays_out_of_the_standard_output(start, capsys, monkeypatch):
-    monkeypatch.setattr(
-        logging.getLogger("libevrpc"), "handlers", [logging.StreamHandler(sys.stdout)]
-    )
+@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("logs_to_output", [True, False])
+def test_without_a_log_for_it_only_a_public_port_is_warned_of(
+    start, capsys, monkeypatch, is_local, logs_to_output
+):
+    handlers = [logging.StreamHandler(sys.stdout)] if logs_to_output else []
+    monkeypatch.setattr(logging.getLogger("libevrpc"), "handlers", handlers)
+    monkeypatch.setattr(logging.getLogger("libevrpc"), "propagate", False)
+    if not is_local:
+        monkeypatch.setattr("libevrpc.grpc.serving.ports.is_loopback", lambda host: False)
     start("0.3")
     output, errors = capsys.readouterr()
-    assert (output, errors.count("LIBEVRPC_EDITION=0.4")) == ("", 1)
+    assert (output, errors.count("LIBEVRPC_EDITION=0.4")) == ("", 0 if is_local else 1)
 
 
 def test_nothing_is_public_behind_client_certificates(start, caplog, tmp_path):

@@ -60,6 +60,7 @@ def test_what_does_not_exist_is_named(text: str, fault: str) -> None:
 def test_generated_files_are_up_to_date_and_follow_the_settings(monkeypatch) -> None:
     assert all(path.read_text() == text for path, text in gen_config.wanted_files())
     monkeypatch.setattr(gen_config, "value_text", lambda name, value: "another default")
+    monkeypatch.setattr(gen_config, "rules_table", lambda version: "other rules")
     assert all(
         path.read_text() != text for path, text in gen_config.wanted_files() if path.suffix != ".py"
     )

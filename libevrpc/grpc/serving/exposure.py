@@ -76,8 +76,19 @@ class Exposure:
         has_prpc = self.prpc_calls or self.commands
         return [each for each in open_adapters(wanted, context) if has_prpc or each.name != "prpc"]
 
-    def warn_of_rest(self, settings: ServerSettings, adapters: Sequence[ProtocolAdapter]) -> None:
-        """Log what a server that serves everything makes public unasked; once for a process."""
+    def warn_of_rest(
+        self, settings: ServerSettings, adapters: Sequence[ProtocolAdapter], is_local: bool
+    ) -> None:
+        """Log what a server that serves everything makes public unasked; once for a process.
+
+        Args:
+            is_local: no other machine can reach the server.
+        """
+        # Others may parse the standard output of an unchanged program, so a log there is not used.
+        has_log = log.hasHandlers() and not _logs_to_standard_output()
+        # Version 0.3.0 has left the standard error alone, and a local port is no reason to stop.
+        if is_local and not has_log:
+            return
         public = self._unasked(settings, {each.name for each in adapters})
         if not (public and _first_warning.acquire(blocking=False)):
             return
@@ -85,10 +96,10 @@ class Exposure:
             f"unlike on grpcio, anyone who reaches this server's ports gets: {'; '.join(public)};"
             f" set {EDITION_VARIABLE}=0.4 to serve only gRPC and what your settings ask for"
         )
-        if log.isEnabledFor(logging.WARNING) and _logs_to_standard_output():
-            sys.stderr.write(f"{text}\n")  # Others may parse the output of an unchanged program.
-        else:
+        if has_log:
             log.warning("%s", text)
+        elif log.isEnabledFor(logging.WARNING):
+            print(text, file=sys.stderr)
 
     def _unasked(self, settings: ServerSettings, served: Collection[str]) -> list[str]:
         unnamed = [name for name in ("prpc", *ADAPTERS) if name in served and name != "grpc"]

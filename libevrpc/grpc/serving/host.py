@@ -214,7 +214,7 @@ class Host(RpcServer):
         if self._is_installed and (check := ready_check_of(self._handlers.known(CHECK))):
             self.parts.membership.use_ready_check(check, "the program's health service")
         if self._is_installed and not self._only_asked and self._has_port_for_anyone():
-            self._asked.warn_of_rest(self.settings, self.parts.adapters)
+            self._asked.warn_of_rest(self.settings, self.parts.adapters, self._ports.are_local())
         self.parts.threads.tls = self.parts.threads.tls or self._ports.tls()
         super().start()
 
