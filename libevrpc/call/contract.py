@@ -86,6 +86,8 @@ class MethodContract:
         UsageError: an annotation is missing, or cannot be carried.
     """
 
+    __slots__ = ("__dict__", "_has_optional", "arguments", "stream_name")  # see `Codec`
+
     def __init__(
         self,
         service: str,
@@ -132,7 +134,7 @@ class MethodContract:
     def for_owner(self, decoded_bytes_max: int, edition: str) -> MethodContract:
         """Return the method for a server or a client with these settings."""
         method = copy.copy(self)
-        for name, each in vars(self).items():
+        for name, each in (vars(self) | {"arguments": self.arguments}).items():
             if isinstance(each, Codec):
                 setattr(method, name, each.limited(decoded_bytes_max).in_edition(edition))
         return method

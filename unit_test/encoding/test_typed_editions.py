@@ -277,6 +277,18 @@ def test_the_servers_validators_do_not_see_a_default_that_both_sides_have(place,
     assert found._given == found.model_fields_set == {"amount"}  # noqa: SLF001
 
 
+def test_each_member_of_a_tagged_union_drops_only_its_own_defaults():
+    def union(*currencies):
+        tags = ({"tag": (Literal[tag], tag)} for tag in "ab")
+        kinds = [money(each, Noting, **tag) for each, tag in zip(currencies, tags, strict=True)]
+        return kinds, list[Annotated[kinds[0] | kinds[1], Field(discriminator="tag")]]
+
+    (kinds, own), (_, servers) = union("JPY", "JPY"), union("JPY", "USD")
+    found = crossed(own, servers, [each(amount=5) for each in kinds])
+    assert [each.currency for each in found] == ["JPY", "JPY"]
+    assert ["currency" in each._given for each in found] == [False, True]  # noqa: SLF001
+
+
 def test_a_default_is_kept_for_a_map_or_a_sender_that_needs_it():
     yen = money("JPY")
     whole = {"amount": 500, "currency": "JPY"}

@@ -71,6 +71,16 @@ class Codec:
         has_arrays: the hint names a NumPy array.
     """
 
+    # Each call reads these. Python reads the other attributes of a copied object more slowly.
+    __slots__ = (
+        "__dict__",
+        "_argument_writings",
+        "_readers",
+        "_result_writings",
+        "_short_bytes",
+        "plan",
+    )
+
     def __init__(
         self, hint: Hint, name: str = "", errno: int = Errno.BAD_REQUEST, *, boxed: bool = False
     ) -> None:
@@ -129,9 +139,10 @@ class Codec:
         Raises:
             RpcError: it does not fit, and the text has its path; or it exceeds a limit.
         """
-        read = self._readers.get(content_type)
-        if read is None:
-            raise values.unsupported(content_type, self._errno)
+        try:
+            read = self._readers[content_type]
+        except KeyError:
+            raise values.unsupported(content_type, self._errno) from None
         try:
             if len(payload) > self._short_bytes:
                 payload = self._checked_long(payload, content_type)
@@ -197,9 +208,10 @@ class Codec:
         Raises:
             RpcError: a part of it cannot be sent, or would arrive as another value.
         """
-        how = self._argument_writings.get(content_type)
-        if how is None:
-            raise values.unsupported(content_type, self._errno)
+        try:
+            how = self._argument_writings[content_type]
+        except KeyError:
+            raise values.unsupported(content_type, self._errno) from None
         try:
             return self.plan.write_argument(value, how)
         except _INVALID as exc:
@@ -218,9 +230,10 @@ class Codec:
         Raises:
             RpcError: as `decode`.
         """
-        how = self._result_writings.get(content_type)
-        if how is None:
-            raise values.unsupported(content_type, self._errno)
+        try:
+            how = self._result_writings[content_type]
+        except KeyError:
+            raise values.unsupported(content_type, self._errno) from None
         try:
             return self.plan.write_result(value, how)
         except _INVALID as exc:

@@ -99,7 +99,7 @@ class Exposure:
         if has_log:
             log.warning("%s", text)
         elif log.isEnabledFor(logging.WARNING):
-            print(text, file=sys.stderr)
+            sys.stderr.write(f"{text}\n")
 
     def _unasked(self, settings: ServerSettings, served: Collection[str]) -> list[str]:
         unnamed = [name for name in ("prpc", *ADAPTERS) if name in served and name != "grpc"]

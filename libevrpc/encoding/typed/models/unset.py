@@ -40,6 +40,7 @@ MAY_DROP: Final = "?"
 _CONTAINERS = frozenset({dict, list})
 _TEXT = frozenset({str})
 _NO_DEFAULT = None, object()
+_NO_MARK: tuple[dict[Plain, Plain], list[str]] = {}, [""]
 
 
 class _RepeatedKey(str):
@@ -103,40 +104,45 @@ class Marks:
 
     def drop_defaults(self, data: Plain, place: Place) -> None:
         """Remove the unset fields that have the defaults of the receiver, where marks allow it."""
-        left = deque([(data, place)])
+        # The objects of a list are visited together, so that their place is looked up once.
+        left = deque([([data], place)])
         while left and self._droppable:
-            data, place = left.popleft()
-            if type(data) not in _CONTAINERS:
-                continue
+            parts, place = left.popleft()
             place = _within_roots(place)
-            if type(data) is list:
-                left += zip(data, map(place.item, range(len(data))), strict=True)
-                continue
-            if (mark := self._found.get(id(data))) and mark[1][0] == MAY_DROP:
-                self._droppable -= 1
-                self._drop_from(data, mark[1], place)
-            if not _CONTAINERS.isdisjoint(map(type, data.values())):
-                left += zip(data.values(), map(place.field_or_entry, data), strict=True)
+            maps = [each for each in parts if type(each) is dict]
+            self._drop_from(maps, place)
+            inner: dict[Place, list[Plain]] = {}
+            for each in parts if self._droppable else ():
+                is_map = type(each) is dict
+                if not is_map and type(each) is not list:
+                    continue
+                place_at = place.field_or_entry if is_map else place.item
+                for key, part in each.items() if is_map else enumerate(each):
+                    if type(part) in _CONTAINERS:
+                        inner.setdefault(place_at(key), []).append(part)
+            left += ((each, where) for where, each in inner.items())
 
-    def _drop_from(self, data: dict[Plain, Plain], names: list[str], place: Place) -> None:
-        # Without a tag, fewer fields could make a union choose another member.
-        if place.is_open or place.is_ambiguous:
-            return
-        records = place.records_for_data(data)
-        if len(records) != 1:
-            return
-        defaults = _plain_defaults(records[0])
-        kept = []
-        for name in names[1:]:
-            key, default = defaults.get(name, _NO_DEFAULT)
-            if key in data and type(data[key]) is type(default) and data[key] == default:
-                del data[key]
+    def _drop_from(self, maps: list[dict[Plain, Plain]], place: Place) -> None:
+        found = self._found
+        defaults = _defaults_at(place, {})
+        for data in maps:
+            _, names = found.get(id(data), _NO_MARK)
+            if names[0] != MAY_DROP:
+                continue
+            self._droppable -= 1
+            if len(place.records) > 1:
+                defaults = _defaults_at(place, data)
+            kept = []
+            for name in names[1:]:
+                key, default = defaults.get(name, _NO_DEFAULT)
+                if key in data and type(data[key]) is type(default) and data[key] == default:
+                    del data[key]
+                else:
+                    kept.append(name)
+            if kept:
+                names[:] = kept
             else:
-                kept.append(name)
-        if kept:
-            names[:] = kept
-        else:
-            del self._found[id(data)]
+                del found[id(data)]
 
     def apply(self, data: Plain, value: Value) -> None:
         """Let the fields that the marks name count as not set in the value that `data` has become.
@@ -175,6 +181,15 @@ def _within_roots(place: Place) -> Place:
         return place
     [(_, root)] = places_in(records[0])
     return root
+
+
+def _defaults_at(place: Place, data: dict[Plain, Plain]) -> dict[str, tuple[Plain, Plain]]:
+    """Return the `_plain_defaults` of a received map; none unless its class is certain."""
+    # Without a tag, fewer fields could make a union choose another member.
+    if place.is_open or place.is_ambiguous:
+        return {}
+    records = place.records_for_data(data)
+    return _plain_defaults(records[0]) if len(records) == 1 else {}
 
 
 @lru_cache(maxsize=KEPT_MAX)
