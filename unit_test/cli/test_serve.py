@@ -103,6 +103,25 @@ def serve(monkeypatch, capsys, tmp_path):
 HERE = "unit_test.cli.served_program"
 
 
+def test_the_flag_gives_the_edition_to_the_whole_program(serve, monkeypatch):
+    monkeypatch.setenv("LIBEVRPC_EDITION", "0.2")  # This also restores it after the test.
+    server = serve(f"{HERE}:Plain", "--edition", "0.4", "--start-method", "fork")
+    assert server.settings.edition == RpcClient("127.0.0.1:1").settings.edition == "0.4"
+
+
+@pytest.mark.parametrize(
+    ("section", "named", "warns"),
+    [("timeout_s = 7", "", True), ("timeout_s = 7", "./my.ini", False), ("", "", False)],
+)
+def test_only_an_unused_client_section_is_reported(
+    serve, tmp_path, monkeypatch, caplog, section, named, warns
+):
+    (tmp_path / "my.ini").write_text(f"[server]\nworkers = 2\n[client]\n{section}\n")
+    monkeypatch.setenv("LIBEVRPC_CONFIG", named)
+    assert serve(f"{HERE}:Plain", "--config", "my.ini").settings.workers == 2
+    assert caplog.text.count("my.ini has a section [client]") == warns
+
+
 @pytest.mark.parametrize(
     ("names", "services"),
     [("Plain", ["Plain"]), ("plain Worker", ["Plain", "Work"]), ("both", ["Work", "Plain"])],
