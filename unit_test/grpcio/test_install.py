@@ -374,7 +374,7 @@ def test_the_exit_waits_for_a_handler_that_the_stop_has_left(run, before_stop):
         def slow(request, context):
             begun.set()
             stopped.wait(20)
-            time.sleep(0.2)
+            time.sleep(0.2)  # An exit that does not wait comes in this time.
             print("handler")
 
         server = grpc.server(pool := ThreadPoolExecutor(2), handlers(slow))

@@ -83,20 +83,18 @@ class Host(RpcServer):
         if theirs or self._only_asked:
             defaults["monitor_pages"] = False
         self._receive_bytes_max = calls.receive_bytes_max
-        super().__init__(interceptors=ours, **beneath(defaults, settings))
+        super().__init__(interceptors=ours, **beneath(defaults, outside, settings))
         self.parts = parts_of(self)
         if is_installed:  # the log of a program that knows nothing of libevrpc stays as it is
             self.parts.lifecycle.log_level = logging.DEBUG
         if self._only_asked:
             self._withhold_descriptions()
-        leaves_handlers = is_installed and Rule.INSTALLED_STOP_LEAVES_HANDLERS.holds(
-            outside.edition
-        )
-        if leaves_handlers and self.settings.processes == 1:  # A child must outlive its handlers.
+        may_leave = is_installed and self.settings.processes == 1  # A child outlives its handlers.
+        if may_leave and Rule.INSTALLED_STOP_LEAVES_HANDLERS.holds(outside.edition):
             replaced_pool = pool if calls.pool is None else None
             self.parts.threads.leave_handlers = partial(_wait_elsewhere, replaced_pool)
         # The handlers may authenticate callers too, so error texts are shown only on request.
-        if beneath({"monitor_pages": False}, settings).get("monitor_pages") is False:
+        if not (self._asked.monitor_pages or settings.get("monitor_pages")):
             self.parts.own_pages.shows_error_texts = False
         if theirs:
             self.parts.services.on_object_added = _warn_of_skipped_interceptors

@@ -8,7 +8,6 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from libevrpc.config.loading import load_settings
 from libevrpc.config.rules import FRAME_BYTES_MAX, KIB, SPAN_MAX_S
 from libevrpc.config.settings import WORKERS_MAX, ServerSettings
 from libevrpc.encoding.compress import compress_type_of
@@ -115,10 +114,15 @@ def _read_spans(read: OptionReader) -> dict[str, float]:
     return {name: each if 0.0 <= each <= SPAN_MAX_S else 0.0 for name, each in spans_s.items()}
 
 
-def beneath(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments `given`, with those defaults that no file or variable overrides."""
-    outside = load_settings(ServerSettings, config=given.get("config")).given_names()
-    kept = {name: value for name, value in defaults.items() if name not in outside}
+def beneath(
+    defaults: Mapping[str, Any], outside: ServerSettings, given: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the arguments `given`, with those defaults that no file or variable overrides.
+
+    Args:
+        outside: the settings of the file and the variables alone.
+    """
+    kept = {name: value for name, value in defaults.items() if name not in outside.given_names()}
     return kept | {name: value for name, value in given.items() if value is not None}
 
 
