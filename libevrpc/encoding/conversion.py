@@ -331,8 +331,8 @@ def to_plain(value: Any, is_argument: bool = False, edition: str = DEFAULT_EDITI
     """Return a dataclass or a namespace as a dict, and a `Typed` value without its hint.
 
     Encoders of JSON and msgpack call it for types that they do not have (`default=`). A model
-    within an argument follows the rules of the client's `edition`, and one
-    within a result is serialised.
+    within an argument follows the rules of the client's `edition`, and one within a result is
+    serialised.
 
     Raises:
         TypeError: it is of another type.

@@ -168,7 +168,12 @@ class Limit(BaseModel):
     most: float = Field(1.0, gt=0)
 
 
+class Session(Frozen):
+    key: UUID = Field(default_factory=uuid4, exclude=True)
+
+
 UNFIT = {
+    "excluded value in an instance": (Session, Session()),
     "None": (int, None),
     "constraint": (str, Field("", min_length=1)),
     "int for float": (float, 0),
@@ -214,20 +219,49 @@ def test_a_default_that_cannot_travel_keeps_no_other_from_it(name, kind):
         (Decimal, 1, Decimal(1), 2),
         (int, None, None, 9),
         (Path, "a", "a", "b"),
+        (list[str], ("a",), ("a",), ["b"]),
+        (dict[str, Any], {"a": (1, 2)}, {"a": (1, 2)}, {"a": [2, 1]}),
+        (list[int], {0, 8}, {8, 0}, [1]),  # the two sets have different orders
+        (bytes, b"\xff", b"\xff", b"a"),
+        (Store, LocalStore(), LocalStore(), Store(size=1)),
+        (Any, abs, abs, 1),
     ],
 )
-def test_a_scalar_default_that_cannot_travel_must_be_the_servers(hint, own, same, other, kind):
+@pytest.mark.parametrize("others", [{"amount": 5}, {}], ids=["among others", "alone"])
+def test_a_default_that_cannot_travel_must_be_the_servers(hint, own, same, other, others, kind):
     def arrived(servers_default, **given):
         callers, servers = (
-            create_model("Loan", amount=(int, ...), rate=(hint, default))
+            create_model("Loan", **dict.fromkeys(others, (int, ...)), rate=(hint, default))
             for default in (own, servers_default)
         )
-        return crossed(list[callers], list[servers], [callers(amount=5, **given)], kind)[0]
+        return crossed(list[callers], list[servers], [callers(**others, **given)], kind)[0]
 
-    assert (arrived(same).rate, arrived(same).model_fields_set) == (own, {"amount"})
+    assert (arrived(same).rate, arrived(same).model_fields_set) == (own, others.keys())
     with pytest.raises(RpcError, match=r"Loan\.rate was not set.* set the field"):
         arrived(other)
-    assert arrived(other, rate=other).rate == hint(other)
+    assert arrived(other, rate=other).rate == pydantic.TypeAdapter(hint).validate_python(other)
+
+
+def test_a_stated_default_has_no_secret_and_no_excluded_field():
+    class Remote(Store):
+        token: SecretStr = SecretStr("private")
+        password: str = Field("private", exclude=True)
+
+    model = money("JPY", x=(Store, Remote()))
+    sent = message(model, model(amount=5), "0.4")
+    assert b"token" in sent
+    assert b"private" not in sent
+
+
+@pytest.mark.parametrize("extra", ["allow", "forbid"])
+def test_a_model_that_minds_unknown_keys_gets_no_placeholder(extra):
+    own, patch = one(float, 0, extra=extra), one(int, None, extra=extra)
+    with pytest.raises(RpcError, match=r"\.x is not set.* set the field"):
+        message(own, own(), "0.4")
+    assert message(patch, patch(), "0.4") == b"{}"
+    assert message(patch, create_model("Longer", __base__=patch, y=(int, 1))(), "0.4") == b"{}"
+    lenient = one(float, 0)
+    assert state_of(crossed(lenient, own, lenient())) == state_of(own())
 
 
 class Lowering(BaseModel):
@@ -365,12 +399,24 @@ def test_defaults_travel_beside_a_field_that_is_cleaned_up():
     assert (found.currency, found.x) == ("JPY", "a")
 
 
-def test_no_field_becomes_set_where_no_mark_arrives():
-    yen = money("JPY")
-    lazy, text = one(Iterable[yen]), one(pydantic.Json[yen])
-    [found] = passed(lazy, lazy(x=[yen(amount=1)]), edition="0.4").x
-    assert found.model_fields_set == {"amount"}
-    assert passed(text, text(x='{"amount": 1}'), edition="0.4").x.model_fields_set == {"amount"}
+WITHOUT_MARKS = {
+    "Iterable": lambda it: (Iterable[it], lambda data: [data], next),
+    "Json": lambda it: (pydantic.Json[it], json.dumps, lambda it: it),
+    "list of Json": lambda it: (list[pydantic.Json[it]], lambda data: [json.dumps(data)], min),
+}
+
+
+@pytest.mark.parametrize("place", WITHOUT_MARKS)
+def test_only_none_is_left_to_the_server_where_no_mark_arrives(place):
+    hint, around, inner = WITHOUT_MARKS[place](money("JPY", note=(str | None, None)))
+    model = one(hint)
+    whole = {"amount": 1, "currency": "JPY"}
+    assert inner(passed(model, model(x=around(whole)), edition="0.4").x).model_fields_set == {
+        *whole
+    }
+    with pytest.raises(RpcError, match=r"Money\.currency is not set.* set the field, or annotate"):
+        message(model, model(x=around({"amount": 1})), "0.4")
+    assert inner(passed(model, model(x=around({"amount": 1}))).x).currency == "JPY"
 
 
 @pytest.mark.usefixtures("both_ways")
@@ -407,11 +453,18 @@ def without_excluded(value):
 @pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize("seeds", [range(n, n + 40) for n in (0, 40)])
 def test_seeded_models_arrive_with_their_values_and_set_fields(seeds):
+    refusals = []
     for rng in map(random.Random, seeds):
         kind = model_kind(rng, 2)
         hint, make = rng.choice([kind, within(rng, kind), in_dataclass(kind)])
-        found = passed(hint, value := make(rng), rng.choice([MSGPACK, JSON]), "0.4")
-        assert without_excluded(state_of(found)) == without_excluded(state_of(value))
+        try:
+            found = passed(hint, value := make(rng), rng.choice([MSGPACK, JSON]), "0.4")
+        except RpcError as error:  # a model that forbids unknown keys has no field to send
+            refusals.append(error.text)
+        else:
+            assert without_excluded(state_of(found)) == without_excluded(state_of(value))
+    assert len(refusals) <= 1
+    assert all("the server might give it another default" in each for each in refusals)
 
 
 # -- edition 0.4: excluded fields -------------------------------------------------------------
@@ -673,11 +726,18 @@ class Bill(pydantic.BaseModel):
     lines: list[Money]
     tip: Money = Money(amount=0)
 
+class Options(pydantic.BaseModel):
+    rate: float = 0
+    tags: list[str] = ("a",)
+
 @libevrpc.service
 class Bills:
     def pay(self, bill: Bill) -> list[list[str]]:
         each = [[it.currency, *sorted(it.model_fields_set)] for it in (*bill.lines, bill.tip)]
         return [sorted(bill.model_fields_set), *each]
+
+    def given(self, options: Options) -> dict[str, object]:
+        return options.model_dump(exclude_unset=True)
 
 if __name__ == "__main__":
     server = libevrpc.RpcServer("127.0.0.1:0", drain_s=0)
@@ -702,5 +762,6 @@ def test_a_server_of_0_3_0_gets_the_values_and_the_set_fields(tmp_path):
         assert (version, has_editions) == ("0.3.0", "False")
         with RpcClient(address, edition="0.4") as client:
             for kind in MSGPACK, JSON:
-                found = client.proxy(own["Bills"], content_type=kind).pay(bill)
-                assert found == [["lines"], *[["JPY", "amount", "currency"]] * 2]
+                bills = client.proxy(own["Bills"], content_type=kind)
+                assert bills.pay(bill) == [["lines"], *[["JPY", "amount", "currency"]] * 2]
+                assert bills.given(own["Options"]()) == {}

@@ -3,8 +3,8 @@
 Pydantic never validates a default, but the receiver validates all that it gets. So a default is
 sent only if it comes out of that as it went in. The `None` of `size: int = None` would be refused.
 The `0` of `rate: float = 0` would become `0.0`, which a server does not take for the default, and
-so counts as set (unset.py). Such a field is left out. If its default is a scalar, the mark states
-it, so that a receiver with another one refuses the call.
+so counts as set (unset.py). Such a field is left out. The mark states its default, so that a
+receiver with another one refuses the call. Where no mark can travel, the sender refuses it.
 
 Each default is tried once, by the schema of its field alone. That cannot show what the validators
 of the whole model do with it, so the writers still read back a model that has any.
@@ -22,9 +22,9 @@ from typing import Any
 from pydantic_core import SchemaSerializer, SchemaValidator
 
 from libevrpc.compat import Rule
-from libevrpc.encoding.typed.contents import holds, is_iterator, objects_in
+from libevrpc.encoding.typed.contents import held, holds, is_iterator, objects_in
 from libevrpc.encoding.typed.models.schemas import dump_scalar, nodes_in, schema_of, to_json
-from libevrpc.encoding.typed.models.unset import stated_default
+from libevrpc.encoding.typed.models.unset import PLACEHOLDER, stated_default
 from libevrpc.encoding.typed.other_types import (
     SCALARS,
     Plain,
@@ -36,6 +36,10 @@ from libevrpc.encoding.typed.places import Place, places_in, records_in
 from libevrpc.encoding.typed.problems import UnfitError
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 from libevrpc.encoding.typed.writing import Writing, Written, to_bytes
+
+
+class UnmarkedError(UnfitError):
+    """A default cannot be stated. Another way of writing would only make its field count as set."""
 
 
 class _Outcome(enum.Enum):
@@ -53,7 +57,7 @@ class Defaults:
     Attributes:
         constants: the form of each default that is the same in all objects, by its field.
         sent: the names of those, and of the defaults that must be written from each object.
-        stated: for each scalar default that cannot be sent, its entry of the mark, by its field.
+        stated: for each default that cannot be sent, its entry of the mark, by its field.
     """
 
     def __init__(self, record: Record, is_json: bool) -> None:
@@ -69,8 +73,7 @@ class Defaults:
             outcome = _tried(record, field, place, is_json)
             if outcome is _Outcome.UNFIT:
                 self._unfit[field.name] = _with_given_default(record, field)
-                if entry := stated_default(field):
-                    self.stated[field.name] = entry
+                self.stated[field.name] = stated_default(field)
                 continue
             self.sent.add(field.name)
             if outcome is not _Outcome.DEPENDS_ON_OBJECT:
@@ -96,6 +99,33 @@ def defaults_for(how: Writing) -> DefaultsOf | None:
     return None
 
 
+def placeholder_for(record: Record) -> dict[str, Plain]:
+    """Return the map for the mark of a model of which no field is sent; empty if it takes none."""
+    # Otherwise a server of 0.3.0 would refuse the placeholder, or take it for an extra field.
+    return dict(PLACEHOLDER) if record.config.get("extra") in (None, "ignore") else {}
+
+
+def refuse_unset_defaults(model: Value, record: Record, advice: str) -> None:
+    """Raise UnmarkedError if a model that gets no mark relies on a default of this class.
+
+    `None` stands for no value, as in a partial update, so that default is left to the receiver.
+    """
+    for name, field in record.fields.items():
+        is_sent = name in model.model_fields_set or field.may_vary or field.is_tag
+        if not (is_sent or field.is_excluded or field.default is None):
+            raise UnmarkedError(
+                f"{record.kind.__name__}.{name} is not set, and the server might give it another"
+                f" default; set the field, or {advice}"
+            )
+
+
+def refuse_unset_defaults_in(value: Value, advice: str) -> None:
+    """Do `refuse_unset_defaults` for each model within a value."""
+    for each in filter(_is_instance_of_model, objects_in(value)):
+        if record := record_of(type(each)):
+            refuse_unset_defaults(each, record, advice)
+
+
 def _tried(record: Record, field: Field, place: Place, is_json: bool) -> Plain:
     """Return the form in which the default of a field arrives unchanged, or an `_Outcome`."""
     default = field.make_default()
@@ -110,6 +140,9 @@ def _tried(record: Record, field: Field, place: Place, is_json: bool) -> Plain:
     try:
         to_bytes(Written(forms), is_json)
     except UnfitError:  # such as infinity in JSON
+        return _Outcome.UNFIT
+    # It would arrive as another value, which counts as set unless the default is mutable.
+    if type(default).__hash__ is not None and holds(default, _has_excluded_value):
         return _Outcome.UNFIT
     # The models within it need marks of their own, and both forms have masked its secrets.
     needs_object = holds(default, _is_instance_of_model) or holds(default, is_secret)
@@ -151,6 +184,13 @@ def _forms_of(default: Value, serializer: SchemaSerializer) -> Iterator[Plain]:
 
 def _is_instance_of_model(value: Value) -> bool:
     return is_model(type(value))
+
+
+def _has_excluded_value(value: Value) -> bool:
+    """Return True if an object would leave a value with the caller that is not its default."""
+    record = record_of(type(value))
+    local = [each for each in record.fields.values() if each.may_stay_local] if record else []
+    return not all(each.is_default(held(value, each.name, None)) for each in local)
 
 
 def _takes_info(node: dict[str, Any]) -> bool:

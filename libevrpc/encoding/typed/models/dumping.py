@@ -20,7 +20,7 @@ from pydantic import BaseModel
 from libevrpc.encoding.hints import Hint, marks_of
 from libevrpc.encoding.typed.comparison import Comparison
 from libevrpc.encoding.typed.contents import COLLECTIONS, holds
-from libevrpc.encoding.typed.models.defaults import DefaultsOf
+from libevrpc.encoding.typed.models.defaults import DefaultsOf, placeholder_for
 from libevrpc.encoding.typed.models.instances import Faults, has_faults
 from libevrpc.encoding.typed.models.schemas import Schema, quick_json, schema_of, schema_of_field
 from libevrpc.encoding.typed.models.unset import MAY_DROP, marked
@@ -139,7 +139,7 @@ class _Unset:
         kind: type = type(value)
         if not is_model(kind):
             return False
-        # Defaults alone are left out there, since they would all count as set.
+        # Its other unset fields are None (arguments.py), and would count as set if they were sent.
         needed = _additions_of(kind, None)
         return not self._defaults_of or bool(needed and needed.varying)
 
@@ -167,6 +167,10 @@ class _Unset:
             if name not in fields_set:
                 unset.append(entry)
         if unset:
+            if not plain:
+                plain |= placeholder_for(additions.record)
+            if not plain:
+                raise ValueError("it has no key that the mark could repeat")
             self._marks.append((plain, unset))
 
     def _dump_of(self, model: Value, record: Record, names: list[str]) -> dict[str, Plain]:

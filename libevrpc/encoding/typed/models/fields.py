@@ -23,7 +23,13 @@ from functools import partial
 from libevrpc.compat import Rule
 from libevrpc.encoding.typed.comparison import Comparison
 from libevrpc.encoding.typed.contents import COLLECTIONS, held, holds, is_iterator, put
-from libevrpc.encoding.typed.models.defaults import defaults_for
+from libevrpc.encoding.typed.models.defaults import (
+    UnmarkedError,
+    defaults_for,
+    placeholder_for,
+    refuse_unset_defaults,
+    refuse_unset_defaults_in,
+)
 from libevrpc.encoding.typed.models.dumping import NOT_DUMPED, dumped
 from libevrpc.encoding.typed.models.instances import load_fields
 from libevrpc.encoding.typed.models.own_json import own_json
@@ -174,6 +180,8 @@ class FieldWriter:
 
     def _without_defaults(self, items: list[Value], place: Place, config: Config) -> Plain:
         """Write items that are validated only when the handler takes them, too late for marks."""
+        if self.defaults_of:
+            refuse_unset_defaults_in(items, "annotate a list in place of Iterable")
         defaults_of, self.defaults_of = self.defaults_of, None
         try:
             return self.write(items, place, config)
@@ -229,9 +237,13 @@ class FieldWriter:
             raise RecursionError
         self._open_models.add(id(value))
         try:
-            return _Model(self, value, record).written()
+            written = _Model(self, value, record).written()
         finally:
             self._open_models.discard(id(value))
+        lacks_mark = written == {} and is_model(record.kind) and not record.is_root_model
+        if lacks_mark and self.defaults_of:
+            refuse_unset_defaults(value, record, "give it a default of its annotated type")
+        return written
 
     def _other_model(self, value: Value, own: Record, place: Place) -> Plain:
         """Write a model that stands for one of an unrelated class, by the keys of that class."""
@@ -401,8 +413,8 @@ class _Model:
                 raise
             writer.circles.add(id(self._parts[name]))
         except UnfitError as error:
-            has_serializers = not self._schema.is_reversible
-            if _Way.SERIALIZED in self._ways[name] and has_serializers:  # noqa: SIM102
+            may_help = not (self._schema.is_reversible or isinstance(error, UnmarkedError))
+            if _Way.SERIALIZED in self._ways[name] and may_help:  # noqa: SIM102
                 if serialized := self._serialized({name}):
                     return serialized
             if not field.may_stay_local:
@@ -487,6 +499,8 @@ class _Model:
         unset = [name for name in fields if name not in self._fields_set]
         if self._writer.defaults_of:
             unset += filter(None, map(stated_default, self._left_to_default(fields)))
+            if unset and not written:
+                written = placeholder_for(record)
             # An attempt that sends all defaults has found that the value needs them.
             if unset and not self._writer.current.sends_defaults:
                 unset.insert(0, MAY_DROP)

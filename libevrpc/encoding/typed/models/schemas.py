@@ -163,6 +163,11 @@ class Schema:
         return list(nodes_in(self.adapter.core_schema))
 
     @cached_property
+    def has_json_text(self) -> bool:
+        """Whether a part of it is annotated with `Json`."""
+        return any(each["type"] == "json" for each in self.nodes)
+
+    @cached_property
     def is_reversible(self) -> bool:
         """Whether `read` certainly undoes `dump`, since no code of the program takes part."""
         return all(map(_is_plain, self.nodes)) and self.reads_its_keys
@@ -295,12 +300,8 @@ def schema_of_field(record: Record, name: str) -> Schema | None:
     """Return the schema of a field's annotation; None if it has none outside of its model."""
     try:
         return Schema(pydantic_fields(record.kind)[name].rebuild_annotation())
-    except (
-        TypeError,
-        NameError,
-        pydantic.PydanticUserError,
-    ):  # it needs the configuration of its model
-        return None
+    except (TypeError, NameError, pydantic.PydanticUserError):
+        return None  # it needs the configuration of its model
 
 
 def failed_field(value: Value, error: Exception) -> UnfitError:

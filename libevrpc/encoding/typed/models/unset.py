@@ -14,7 +14,8 @@ Edition 0.4 adds two kinds of entries. Version 0.3.0 skips both, since they name
 - `?` lets the receiver drop the named fields for which it has the same default. Its validators then
   see them as not given, as those of the sender did.
 - `rate=0` states a default that is left out because validation would change or refuse it
-  (defaults.py). A receiver with another default refuses the value.
+  (defaults.py). A receiver with another default refuses the value. If no field is left whose key
+  the mark could repeat, the map gets the key of `PLACEHOLDER`, which older receivers ignore.
 """
 
 from __future__ import annotations
@@ -23,11 +24,12 @@ import contextlib
 import json
 from collections import deque
 from collections.abc import Iterable, Mapping, Set
+from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from typing import Final
 
-from libevrpc.encoding.typed.contents import found_at, held
+from libevrpc.encoding.typed.contents import found_at, held, is_iterator
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value, is_model
 from libevrpc.encoding.typed.places import Place, places_in
 from libevrpc.encoding.typed.problems import UnfitError
@@ -37,6 +39,8 @@ _KEY: Final = "**unset"
 MARK: Final = _KEY.encode()
 """A message without these bytes has no mark."""
 MAY_DROP: Final = "?"
+PLACEHOLDER: Final = {_KEY: ""}
+_SHOWN_CHARACTERS_MAX = 80
 _CONTAINERS = frozenset({dict, list})
 _TEXT = frozenset({str})
 _NO_DEFAULT = None, object()
@@ -61,10 +65,36 @@ def marked(data: dict[str, Plain], unset: list[str]) -> dict[str, Plain]:
     return {_RepeatedKey(first_key): {_KEY: unset}, **data}
 
 
+@lru_cache(maxsize=KEPT_MAX)
 def stated_default(field: Field) -> str:
-    """Return the entry of a mark that states a field's default; empty if that is no scalar."""
-    default = _by_value(field.default)
-    return f"{field.name}={json.dumps(default)}" if type(default) in JSON_SCALARS else ""
+    """Return the entry of a mark that states a field's default; empty if it has no fixed one."""
+    if field.required or field.may_vary:
+        return ""
+    return f"{field.name}={json.dumps(_comparable(field.make_default()))}"
+
+
+def _comparable(value: Value) -> Plain:
+    """Return a default in JSON's types, alike in every process and without any secret."""
+    from pydantic_core import to_jsonable_python  # estimate.py imports this module without Pydantic
+
+    value = _by_value(value)
+    if type(value) in JSON_SCALARS:
+        return value
+    if isinstance(value, Decimal):  # `Decimal(1)` is the same default as 1
+        return float(value)
+    if isinstance(value, Set):
+        return sorted(map(_comparable, value), key=json.dumps)
+    if isinstance(value, list | tuple | deque):
+        return list(map(_comparable, value))
+    if isinstance(value, Mapping):
+        return {str(_comparable(key)): _comparable(each) for key, each in value.items()}
+    if record := record_of(type(value)):
+        names = (name for name, each in record.fields.items() if not each.is_excluded)
+        return {name: _comparable(held(value, name, None)) for name in names}
+    if not is_iterator(value):  # writing would use it up
+        with contextlib.suppress(TypeError, ValueError):
+            return to_jsonable_python(value, bytes_mode="base64")
+    return type(value).__name__  # such as a sentinel, a function or a secret
 
 
 def _by_value(value: Value) -> Value:
@@ -100,6 +130,7 @@ class Marks:
         if len(data) != len(pairs) and (names := names_in_mark(pairs)):
             self._found[id(data)] = (data, names)
             self._droppable += names[0] == MAY_DROP
+            data.pop(_KEY, None)
         return data
 
     def drop_defaults(self, data: Plain, place: Place) -> None:
@@ -238,11 +269,11 @@ class _Objects:
         if entry == stated_default(field):
             return
         with contextlib.suppress(ValueError, RecursionError):  # as 0.0 is for 0
-            if json.loads(text) == _by_value(held(model, name, None)):
+            if json.loads(text) == _comparable(held(model, name, None)):
                 return
         raise UnfitError(
-            f"{type(model).__name__}.{name} was not set, and the caller's default for it, {text},"
-            " is not the server's; set the field"
+            f"{type(model).__name__}.{name} was not set, and the caller's default for it,"
+            f" {text[:_SHOWN_CHARACTERS_MAX]}, is not the server's; set the field"
         )
 
     def fields_of(self, data: dict[Plain, Plain], value: Value) -> Iterable[tuple[Plain, Value]]:
