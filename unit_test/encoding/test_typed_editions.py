@@ -224,44 +224,56 @@ def test_a_default_that_cannot_travel_keeps_no_other_from_it(name, kind):
         (list[int], {0, 8}, {8, 0}, [1]),  # the two sets have different orders
         (bytes, b"\xff", b"\xff", b"a"),
         (Store, LocalStore(), LocalStore(), Store(size=1)),
+        (Store, LocalStore(), LocalStore(), create_model("Cache", __base__=LocalStore)()),
         (Any, abs, abs, 1),
     ],
 )
-@pytest.mark.parametrize("others", [{"amount": 5}, {}], ids=["among others", "alone"])
-def test_a_default_that_cannot_travel_must_be_the_servers(hint, own, same, other, others, kind):
+def test_a_default_that_cannot_travel_must_be_the_servers(hint, own, same, other, kind):
     def arrived(servers_default, **given):
         callers, servers = (
-            create_model("Loan", **dict.fromkeys(others, (int, ...)), rate=(hint, default))
+            create_model("Loan", amount=(int, ...), rate=(hint, default))
             for default in (own, servers_default)
         )
-        return crossed(list[callers], list[servers], [callers(**others, **given)], kind)[0]
+        return crossed(list[callers], list[servers], [callers(amount=5, **given)], kind)[0]
 
-    assert (arrived(same).rate, arrived(same).model_fields_set) == (own, others.keys())
+    assert (arrived(same).rate, arrived(same).model_fields_set) == (own, {"amount"})
     with pytest.raises(RpcError, match=r"Loan\.rate was not set.* set the field"):
         arrived(other)
-    assert arrived(other, rate=other).rate == pydantic.TypeAdapter(hint).validate_python(other)
+    assert arrived(other, rate=other).model_fields_set == {"amount", "rate"}
 
 
-def test_a_stated_default_has_no_secret_and_no_excluded_field():
-    class Remote(Store):
-        token: SecretStr = SecretStr("private")
-        password: str = Field("private", exclude=True)
+def test_a_stated_default_shows_nothing_and_ignores_what_varies():
+    def model():
+        more = {"key": (UUID, Field(default_factory=uuid4)), "password": (str, "private")}
+        return money("JPY", x=(Store, create_model("Remote", __base__=Store, **more)()))
 
-    model = money("JPY", x=(Store, Remote()))
-    sent = message(model, model(amount=5), "0.4")
-    assert b"token" in sent
-    assert b"private" not in sent
+    own = model()
+    assert b"private" not in message(own, own(amount=5), "0.4")
+    assert crossed(own, model(), own(amount=5)).model_fields_set == {"amount"}
 
 
-@pytest.mark.parametrize("extra", ["allow", "forbid"])
-def test_a_model_that_minds_unknown_keys_gets_no_placeholder(extra):
-    own, patch = one(float, 0, extra=extra), one(int, None, extra=extra)
-    with pytest.raises(RpcError, match=r"\.x is not set.* set the field"):
-        message(own, own(), "0.4")
+@BOTH
+@pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
+@pytest.mark.parametrize("hint", [float, Decimal])
+def test_a_model_with_nothing_else_to_send_sends_its_whole_numbers(hint, extra, kind):
+    own = one(hint, 30, extra=extra)
+    assert state_of(passed(own, own(), kind, "0.4")) == state_of(own())
+    assert crossed(own, one(hint, 5), own(), kind).x == 30
+    found = passed(holder := one(money("JPY") | own), holder(x=own()), kind, "0.4").x
+    assert (type(found), found.x, found.model_fields_set) == (own, 30, set())
+
+
+def test_a_model_with_nothing_to_send_leaves_only_none_to_the_server():
+    patch, options = one(int, None), one(Path, "a")
     assert message(patch, patch(), "0.4") == b"{}"
     assert message(patch, create_model("Longer", __base__=patch, y=(int, 1))(), "0.4") == b"{}"
-    lenient = one(float, 0)
-    assert state_of(crossed(lenient, own, lenient())) == state_of(own())
+    with pytest.raises(RpcError, match=r"\.x is not set.* set the field"):
+        message(options, options(), "0.4")
+    (cart := money("JPY", x=(list[options], []))(amount=1)).x.append(options())
+    with pytest.raises(RpcError, match=r"x\[0\]: .* is not set"):
+        message(type(cart), cart, "0.4")
+    holder = money("JPY", x=(options, options()))
+    assert passed(holder, holder(amount=1), edition="0.4") == holder(amount=1)
 
 
 class Lowering(BaseModel):
@@ -341,8 +353,8 @@ def test_a_damaged_default_in_a_mark_is_refused(entry):
 
 
 def test_an_invalid_default_instance_is_found_without_any_validator():
-    model = one(*UNFIT["invalid instance"])
-    assert passed(model, model(), edition="0.4") == model()
+    model = money("JPY", x=UNFIT["invalid instance"])
+    assert passed(model, model(amount=1), edition="0.4") == model(amount=1)
 
 
 def test_a_default_that_only_json_lacks_travels_in_msgpack():
@@ -399,24 +411,31 @@ def test_defaults_travel_beside_a_field_that_is_cleaned_up():
     assert (found.currency, found.x) == ("JPY", "a")
 
 
-WITHOUT_MARKS = {
-    "Iterable": lambda it: (Iterable[it], lambda data: [data], next),
-    "Json": lambda it: (pydantic.Json[it], json.dumps, lambda it: it),
-    "list of Json": lambda it: (list[pydantic.Json[it]], lambda data: [json.dumps(data)], min),
-}
-
-
-@pytest.mark.parametrize("place", WITHOUT_MARKS)
-def test_only_none_is_left_to_the_server_where_no_mark_arrives(place):
-    hint, around, inner = WITHOUT_MARKS[place](money("JPY", note=(str | None, None)))
-    model = one(hint)
+def test_only_none_is_left_to_the_server_where_no_mark_arrives():
+    lazy = one(Iterable[money("JPY", note=(str | None, None))])
     whole = {"amount": 1, "currency": "JPY"}
-    assert inner(passed(model, model(x=around(whole)), edition="0.4").x).model_fields_set == {
-        *whole
-    }
-    with pytest.raises(RpcError, match=r"Money\.currency is not set.* set the field, or annotate"):
-        message(model, model(x=around({"amount": 1})), "0.4")
-    assert inner(passed(model, model(x=around({"amount": 1}))).x).currency == "JPY"
+    [found] = passed(lazy, lazy(x=[whole]), edition="0.4").x
+    assert found.model_fields_set == whole.keys()
+    with pytest.raises(RpcError, match=r"Money\.currency is not set.* annotate a list"):
+        message(lazy, lazy(x=[{"amount": 1}]), "0.4")
+    with pytest.raises(RpcError, match=r"Money\.rate is not set.* pass a dict"):
+        message(own := money("JPY", Wrapped, rate=(float, 0)), own(data={"amount": 1}), "0.4")
+
+
+@pytest.mark.parametrize("edition", ["0.3", "0.4"])
+def test_a_model_within_json_is_sent_whole(edition):
+    own, servers = (one(pydantic.Json[money(each)]) for each in ("JPY", "USD"))
+    assert crossed(own, servers, own(x='{"amount": 1}'), edition=edition).x.currency == "JPY"
+
+
+def test_a_default_is_dropped_only_for_its_own_type_and_a_certain_class():
+    own = money("JPY", x=(Any, False))
+    assert crossed(own, money("JPY", x=(Any, 0)), own(amount=1)).x is False
+    either = one(own | dict[str, Any])
+    found = crossed(
+        either, one(money("JPY", y=(int, ...)) | dict[str, Any]), either(x=own(amount=1))
+    )
+    assert found.x == {"amount": 1, "currency": "JPY", "x": False}
 
 
 @pytest.mark.usefixtures("both_ways")
@@ -459,7 +478,7 @@ def test_seeded_models_arrive_with_their_values_and_set_fields(seeds):
         hint, make = rng.choice([kind, within(rng, kind), in_dataclass(kind)])
         try:
             found = passed(hint, value := make(rng), rng.choice([MSGPACK, JSON]), "0.4")
-        except RpcError as error:  # a model that forbids unknown keys has no field to send
+        except RpcError as error:  # a model has no field to send
             refusals.append(error.text)
         else:
             assert without_excluded(state_of(found)) == without_excluded(state_of(value))
@@ -726,9 +745,8 @@ class Bill(pydantic.BaseModel):
     lines: list[Money]
     tip: Money = Money(amount=0)
 
-class Options(pydantic.BaseModel):
-    rate: float = 0
-    tags: list[str] = ("a",)
+class Patch(pydantic.BaseModel):
+    size: int = None
 
 @libevrpc.service
 class Bills:
@@ -736,8 +754,8 @@ class Bills:
         each = [[it.currency, *sorted(it.model_fields_set)] for it in (*bill.lines, bill.tip)]
         return [sorted(bill.model_fields_set), *each]
 
-    def given(self, options: Options) -> dict[str, object]:
-        return options.model_dump(exclude_unset=True)
+    def given(self, patch: Patch) -> dict[str, object]:
+        return patch.model_dump(exclude_unset=True)
 
 if __name__ == "__main__":
     server = libevrpc.RpcServer("127.0.0.1:0", drain_s=0)
@@ -764,4 +782,4 @@ def test_a_server_of_0_3_0_gets_the_values_and_the_set_fields(tmp_path):
             for kind in MSGPACK, JSON:
                 bills = client.proxy(own["Bills"], content_type=kind)
                 assert bills.pay(bill) == [["lines"], *[["JPY", "amount", "currency"]] * 2]
-                assert bills.given(own["Options"]()) == {}
+                assert bills.given(own["Patch"]()) == {}

@@ -19,21 +19,14 @@ import contextlib
 from collections.abc import Iterator
 
 from libevrpc.compat import Rule
-from libevrpc.encoding.hints import Hint
-from libevrpc.encoding.typed.contents import held, holds, objects_in
-from libevrpc.encoding.typed.models.defaults import (
-    UnmarkedError,
-    defaults_for,
-    refuse_unset_defaults_in,
-)
+from libevrpc.encoding.typed.contents import holds
+from libevrpc.encoding.typed.models.defaults import UnmarkedError, defaults_for
 from libevrpc.encoding.typed.models.dumping import NOT_DUMPED, dumped
 from libevrpc.encoding.typed.models.fields import Attempt, FieldWriter, needs_own_writing
 from libevrpc.encoding.typed.models.instances import has_faults
 from libevrpc.encoding.typed.models.schemas import Schema
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value, is_secret
-from libevrpc.encoding.typed.places import Place, hints_in, place_of, places_in
 from libevrpc.encoding.typed.problems import UnfitError
-from libevrpc.encoding.typed.records import record_of
 from libevrpc.encoding.typed.writing import Purpose, Writing
 
 _ATTEMPTS = (
@@ -60,10 +53,7 @@ def write_argument(
     if _is_json(value) and not schema.is_ambiguous:  # only the receiver validates it
         return value
     by_name = how.purpose is Purpose.BY_NAME
-    defaults_of = defaults_for(how)
-    if defaults_of and not by_name and schema.has_json_text:
-        refuse_unset_defaults_in(_sent_as_text(value, schema), "annotate it without Json")
-    if not by_name and (plain := dumped(value, schema, defaults_of)) is not NOT_DUMPED:
+    if not by_name and (plain := dumped(value, schema, defaults_for(how))) is not NOT_DUMPED:
         return plain
     writer = FieldWriter(how, keeps_masks=keeps_masks)
     search = _Search(value, schema, writer)
@@ -74,22 +64,6 @@ def write_argument(
         if search.arrives_unchanged(plain):
             return plain
     return search.second_best()
-
-
-def _sent_as_text(value: Value, schema: Schema) -> list[Value]:
-    """Return the parts of a value whose annotations have `Json`. Its text carries no marks."""
-    parts = [value] if _has_json(schema.place, schema.hint) else []
-    for each in objects_in(value):
-        if record := record_of(type(each)):
-            for field, place in places_in(record):
-                if not field.is_excluded and _has_json(place, field.hint):
-                    parts.append(held(each, field.name, None))
-    return parts
-
-
-def _has_json(place: Place, hint: Hint) -> bool:
-    inner = map(place_of, hints_in(hint, in_records=False))
-    return any(each.has_mark("Json") for each in (place, *inner))
 
 
 class _Search:

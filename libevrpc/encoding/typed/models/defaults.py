@@ -15,7 +15,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import enum
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from decimal import Decimal
 from functools import cache, lru_cache, partial
 from typing import Any
 
@@ -24,7 +25,7 @@ from pydantic_core import SchemaSerializer, SchemaValidator
 from libevrpc.compat import Rule
 from libevrpc.encoding.typed.contents import held, holds, is_iterator, objects_in
 from libevrpc.encoding.typed.models.schemas import dump_scalar, nodes_in, schema_of, to_json
-from libevrpc.encoding.typed.models.unset import PLACEHOLDER, stated_default
+from libevrpc.encoding.typed.models.unset import stated_default
 from libevrpc.encoding.typed.other_types import (
     SCALARS,
     Plain,
@@ -57,12 +58,14 @@ class Defaults:
     Attributes:
         constants: the form of each default that is the same in all objects, by its field.
         sent: the names of those, and of the defaults that must be written from each object.
+        whole_numbers: the fields such as `rate: float = 0`, whose defaults arrive as equal values.
         stated: for each default that cannot be sent, its entry of the mark, by its field.
     """
 
     def __init__(self, record: Record, is_json: bool) -> None:
         self.constants: dict[Field, Plain] = {}
         self.sent: set[str] = set()
+        self.whole_numbers: list[Field] = []
         self.stated: dict[str, str] = {}
         self._unfit: dict[str, Field] = {}
         if not is_model(record.kind):  # a dataclass has no fields that are not set
@@ -74,6 +77,8 @@ class Defaults:
             if outcome is _Outcome.UNFIT:
                 self._unfit[field.name] = _with_given_default(record, field)
                 self.stated[field.name] = stated_default(field)
+                if _is_equal_number(record, field):
+                    self.whole_numbers.append(field)
                 continue
             self.sent.add(field.name)
             if outcome is not _Outcome.DEPENDS_ON_OBJECT:
@@ -99,31 +104,18 @@ def defaults_for(how: Writing) -> DefaultsOf | None:
     return None
 
 
-def placeholder_for(record: Record) -> dict[str, Plain]:
-    """Return the map for the mark of a model of which no field is sent; empty if it takes none."""
-    # Otherwise a server of 0.3.0 would refuse the placeholder, or take it for an extra field.
-    return dict(PLACEHOLDER) if record.config.get("extra") in (None, "ignore") else {}
-
-
-def refuse_unset_defaults(model: Value, record: Record, advice: str) -> None:
-    """Raise UnmarkedError if a model that gets no mark relies on a default of this class.
+def refuse_unset_defaults(model: Value, unsent: Iterable[Field], advice: str) -> None:
+    """Raise UnmarkedError if a model that gets no mark relies on the default of such a field.
 
     `None` stands for no value, as in a partial update, so that default is left to the receiver.
     """
-    for name, field in record.fields.items():
-        is_sent = name in model.model_fields_set or field.may_vary or field.is_tag
+    for field in unsent if _is_instance_of_model(model) else ():
+        is_sent = field.name in model.model_fields_set or field.may_vary or field.is_tag
         if not (is_sent or field.is_excluded or field.default is None):
             raise UnmarkedError(
-                f"{record.kind.__name__}.{name} is not set, and the server might give it another"
-                f" default; set the field, or {advice}"
+                f"{type(model).__name__}.{field.name} is not set, and the server might give it"
+                f" another default; set the field, or {advice}"
             )
-
-
-def refuse_unset_defaults_in(value: Value, advice: str) -> None:
-    """Do `refuse_unset_defaults` for each model within a value."""
-    for each in filter(_is_instance_of_model, objects_in(value)):
-        if record := record_of(type(each)):
-            refuse_unset_defaults(each, record, advice)
 
 
 def _tried(record: Record, field: Field, place: Place, is_json: bool) -> Plain:
@@ -156,6 +148,20 @@ def _tried(record: Record, field: Field, place: Place, is_json: bool) -> Plain:
     if needs_object and _keeps_its_classes(default, field, place, record):
         return _Outcome.DEPENDS_ON_OBJECT
     return _Outcome.UNFIT
+
+
+def _is_equal_number(record: Record, field: Field) -> bool:
+    """Return True if a default is an `int` that validation turns into an equal number."""
+    if type(field.default) is not int:
+        return False
+    schema: Any
+    config: Any
+    schema, config = schema_of(record.kind).of_field(field.name)
+    try:
+        read = SchemaValidator(schema, config).validate_json(to_json(field.default))
+    except Exception:  # noqa: BLE001 - a validator may raise anything
+        return False
+    return isinstance(read, float | Decimal) and read == field.default
 
 
 def _with_given_default(record: Record, field: Field) -> Field:

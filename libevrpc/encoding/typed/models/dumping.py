@@ -20,7 +20,7 @@ from pydantic import BaseModel
 from libevrpc.encoding.hints import Hint, marks_of
 from libevrpc.encoding.typed.comparison import Comparison
 from libevrpc.encoding.typed.contents import COLLECTIONS, holds
-from libevrpc.encoding.typed.models.defaults import DefaultsOf, placeholder_for
+from libevrpc.encoding.typed.models.defaults import DefaultsOf
 from libevrpc.encoding.typed.models.instances import Faults, has_faults
 from libevrpc.encoding.typed.models.schemas import Schema, quick_json, schema_of, schema_of_field
 from libevrpc.encoding.typed.models.unset import MAY_DROP, marked
@@ -38,6 +38,8 @@ def dumped(value: Value, schema: Schema, defaults_of: DefaultsOf | None) -> Plai
     Args:
         defaults_of: gives the defaults that are sent for unset fields; None: none are.
     """
+    if schema.has_models_as_text:  # Text carries no marks, so it must have all fields.
+        return NOT_DUMPED
     place = schema.place
     try:
         is_safe = schema.is_reversible and not has_faults(value, place, Faults.OF_UNREAD_DUMP)
@@ -131,17 +133,8 @@ class _Unset:
         elif type(plain) is dict and isinstance(value, Mapping):
             for entry, written in zip(value.values(), plain.values(), strict=True):
                 self.add(entry, written)
-        elif kind not in SCALARS and holds(value, self._cannot_be_text):
-            raise ValueError("the models are written as text, as in a `Json` field")
-
-    def _cannot_be_text(self, value: Value) -> bool:
-        """Return True for a model whose dump as text, which takes no marks, will not do."""
-        kind: type = type(value)
-        if not is_model(kind):
-            return False
-        # Its other unset fields are None (arguments.py), and would count as set if they were sent.
-        needed = _additions_of(kind, None)
-        return not self._defaults_of or bool(needed and needed.varying)
+        elif kind not in SCALARS and holds(value, lambda each: is_model(type(each))):
+            raise ValueError("the models are written as text")
 
     def _add_to_model(self, model: Value, plain: dict[str, Plain], additions: _Additions) -> None:
         parts = model.__dict__
@@ -166,11 +159,9 @@ class _Unset:
         for name, entry in additions.stated.items():
             if name not in fields_set:
                 unset.append(entry)
+        if unset and not plain and any(each is not None for each in parts.values()):
+            raise ValueError("it has no key that the mark could repeat")
         if unset:
-            if not plain:
-                plain |= placeholder_for(additions.record)
-            if not plain:
-                raise ValueError("it has no key that the mark could repeat")
             self._marks.append((plain, unset))
 
     def _dump_of(self, model: Value, record: Record, names: list[str]) -> dict[str, Plain]:

@@ -22,13 +22,11 @@ from functools import partial
 
 from libevrpc.compat import Rule
 from libevrpc.encoding.typed.comparison import Comparison
-from libevrpc.encoding.typed.contents import COLLECTIONS, held, holds, is_iterator, put
+from libevrpc.encoding.typed.contents import COLLECTIONS, held, holds, is_iterator, objects_in, put
 from libevrpc.encoding.typed.models.defaults import (
     UnmarkedError,
     defaults_for,
-    placeholder_for,
     refuse_unset_defaults,
-    refuse_unset_defaults_in,
 )
 from libevrpc.encoding.typed.models.dumping import NOT_DUMPED, dumped
 from libevrpc.encoding.typed.models.instances import load_fields
@@ -180,8 +178,9 @@ class FieldWriter:
 
     def _without_defaults(self, items: list[Value], place: Place, config: Config) -> Plain:
         """Write items that are validated only when the handler takes them, too late for marks."""
-        if self.defaults_of:
-            refuse_unset_defaults_in(items, "annotate a list in place of Iterable")
+        for each in objects_in(items) if self.defaults_of else ():
+            if record := record_of(type(each)):
+                refuse_unset_defaults(each, record.fields.values(), "annotate a list")
         defaults_of, self.defaults_of = self.defaults_of, None
         try:
             return self.write(items, place, config)
@@ -240,9 +239,8 @@ class FieldWriter:
             written = _Model(self, value, record).written()
         finally:
             self._open_models.discard(id(value))
-        lacks_mark = written == {} and is_model(record.kind) and not record.is_root_model
-        if lacks_mark and self.defaults_of:
-            refuse_unset_defaults(value, record, "give it a default of its annotated type")
+        if self.defaults_of and written == {} and not record.is_root_model:  # it can have no mark
+            refuse_unset_defaults(value, record.fields.values(), "give it a default that is valid")
         return written
 
     def _other_model(self, value: Value, own: Record, place: Place) -> Plain:
@@ -412,9 +410,13 @@ class _Model:
             if not ends_circles:
                 raise
             writer.circles.add(id(self._parts[name]))
+        except UnmarkedError as error:
+            if _Way.OMITTED in self._ways[name] and field.is_default(self._parts[name]):
+                return {}
+            raise error.within(name) from None
         except UnfitError as error:
-            may_help = not (self._schema.is_reversible or isinstance(error, UnmarkedError))
-            if _Way.SERIALIZED in self._ways[name] and may_help:  # noqa: SIM102
+            has_serializers = not self._schema.is_reversible
+            if _Way.SERIALIZED in self._ways[name] and has_serializers:  # noqa: SIM102
                 if serialized := self._serialized({name}):
                     return serialized
             if not field.may_stay_local:
@@ -488,6 +490,10 @@ class _Model:
         written: dict[str, Plain] = {}
         if extra_mode == "allow" and getattr(self._value, "model_extra", None):
             written = self._writer.write_map(self._value.model_extra, ANYWHERE, record.config)
+        if not (fields or written) and self._writer.defaults_of:
+            # The mark needs a key to repeat. Only a server of 0.3.0 counts these fields as set.
+            numbers = self._writer.defaults_of(record).whole_numbers
+            fields = {each.name: each.default for each in numbers if self._is_as_made(each)}
         readers = [record]
         # The receiver's class may be a base with other aliases. Further keys must do no harm.
         if self._writer.by_name and extra_mode in (None, "ignore"):
@@ -499,12 +505,14 @@ class _Model:
         unset = [name for name in fields if name not in self._fields_set]
         if self._writer.defaults_of:
             unset += filter(None, map(stated_default, self._left_to_default(fields)))
-            if unset and not written:
-                written = placeholder_for(record)
             # An attempt that sends all defaults has found that the value needs them.
             if unset and not self._writer.current.sends_defaults:
                 unset.insert(0, MAY_DROP)
         return marked(written, unset)
+
+    def _is_as_made(self, field: Field) -> bool:
+        """Return True if a field has its default, and may be sent."""
+        return field.is_default(self._parts[field.name]) and not self._stays_with_caller(field)
 
     def _left_to_default(self, written: dict[str, Plain]) -> Iterator[Field]:
         """Yield the fields that are not set, not written, and not withheld on purpose."""
@@ -548,18 +556,27 @@ class _Model:
         record = self._record
         kept = {name for name, each in record.fields.items() if self._stays_with_caller(each)}
         dump = partial(self._schema.dump, value, exclude=kept or None)
-        ways = [partial(dump, exclude_unset=True), dump]
+        # Each way is listed with the fields that it leaves out unless they are set.
+        ways = [(partial(dump, exclude_unset=True), list(record.fields)), (dump, [])]
+        defaults_of = self._writer.defaults_of
         # No mark would reach the models within it, whose fields would then all count as set.
-        if self._postponed and not (kept or any(map(holds_records, record.fields.values()))):
+        needs_marks = kept or any(map(holds_records, record.fields.values()))
+        if defaults_of and self._postponed and not needs_marks:
             is_json = self._writer.how.is_json
             whole = partial(own_json, value, record, record, is_json=is_json, omits_defaults=False)
-            ways.insert(0, whole)
-        for way in ways:
-            with contextlib.suppress(TypeError, ValueError):
+            ways.insert(0, (whole, list(defaults_of(record).stated)))
+        for way, omitted in ways:
+            try:
                 written = way()
-                wrong, _ = self._wrong_fields(written)
-                if not wrong:
-                    return written
+            except (TypeError, ValueError):
+                continue
+            wrong, _ = self._wrong_fields(written)
+            if wrong:
+                continue
+            if defaults_of:
+                unsent = (record.fields[name] for name in omitted if name not in kept)
+                refuse_unset_defaults(value, unsent, "pass a dict")
+            return written
         return NOT_DUMPED
 
 

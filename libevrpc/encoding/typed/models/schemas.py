@@ -163,9 +163,10 @@ class Schema:
         return list(nodes_in(self.adapter.core_schema))
 
     @cached_property
-    def has_json_text(self) -> bool:
-        """Whether a part of it is annotated with `Json`."""
-        return any(each["type"] == "json" for each in self.nodes)
+    def has_models_as_text(self) -> bool:
+        """Whether a part of it is a model within `Json`."""
+        inner = nodes_in([each for each in self.nodes if each["type"] == "json"])
+        return any(each["type"] in ("model", "definition-ref") for each in inner)
 
     @cached_property
     def is_reversible(self) -> bool:

@@ -13,14 +13,14 @@ Edition 0.4 adds two kinds of entries. Version 0.3.0 skips both, since they name
 
 - `?` lets the receiver drop the named fields for which it has the same default. Its validators then
   see them as not given, as those of the sender did.
-- `rate=0` states a default that is left out because validation would change or refuse it
-  (defaults.py). A receiver with another default refuses the value. If no field is left whose key
-  the mark could repeat, the map gets the key of `PLACEHOLDER`, which older receivers ignore.
+- `rate=DIGEST` states a default that is left out because validation would change or refuse it
+  (defaults.py). A receiver with another default refuses the value.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 from collections import deque
 from collections.abc import Iterable, Mapping, Set
@@ -39,8 +39,7 @@ _KEY: Final = "**unset"
 MARK: Final = _KEY.encode()
 """A message without these bytes has no mark."""
 MAY_DROP: Final = "?"
-PLACEHOLDER: Final = {_KEY: ""}
-_SHOWN_CHARACTERS_MAX = 80
+_DIGEST_BYTES = 6
 _CONTAINERS = frozenset({dict, list})
 _TEXT = frozenset({str})
 _NO_DEFAULT = None, object()
@@ -70,18 +69,24 @@ def stated_default(field: Field) -> str:
     """Return the entry of a mark that states a field's default; empty if it has no fixed one."""
     if field.required or field.may_vary:
         return ""
-    return f"{field.name}={json.dumps(_comparable(field.make_default()))}"
+    return _stated(field.name, field.make_default())
+
+
+def _stated(name: str, default: Value) -> str:
+    """Return the entry for a default. A digest is short, and shows nothing that a model hides."""
+    text = json.dumps(_comparable(default), sort_keys=True)
+    return f"{name}={hashlib.blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest()}"
 
 
 def _comparable(value: Value) -> Plain:
-    """Return a default in JSON's types, alike in every process and without any secret."""
+    """Return a default in JSON's types, alike in every process and for equal numbers."""
     from pydantic_core import to_jsonable_python  # estimate.py imports this module without Pydantic
 
     value = _by_value(value)
+    if isinstance(value, Decimal | float):
+        return int(value) if float(value).is_integer() else float(value)
     if type(value) in JSON_SCALARS:
         return value
-    if isinstance(value, Decimal):  # `Decimal(1)` is the same default as 1
-        return float(value)
     if isinstance(value, Set):
         return sorted(map(_comparable, value), key=json.dumps)
     if isinstance(value, list | tuple | deque):
@@ -89,12 +94,15 @@ def _comparable(value: Value) -> Plain:
     if isinstance(value, Mapping):
         return {str(_comparable(key)): _comparable(each) for key, each in value.items()}
     if record := record_of(type(value)):
-        names = (name for name, each in record.fields.items() if not each.is_excluded)
-        return {name: _comparable(held(value, name, None)) for name in names}
+        fields = (
+            each for each in record.fields.values() if not (each.may_vary or each.is_excluded)
+        )
+        parts = {each.name: _comparable(held(value, each.name, None)) for each in fields}
+        return [record.kind.__name__, parts]
     if not is_iterator(value):  # writing would use it up
         with contextlib.suppress(TypeError, ValueError):
             return to_jsonable_python(value, bytes_mode="base64")
-    return type(value).__name__  # such as a sentinel, a function or a secret
+    return getattr(value, "__name__", type(value).__name__)  # a function, a class or a sentinel
 
 
 def _by_value(value: Value) -> Value:
@@ -130,7 +138,6 @@ class Marks:
         if len(data) != len(pairs) and (names := names_in_mark(pairs)):
             self._found[id(data)] = (data, names)
             self._droppable += names[0] == MAY_DROP
-            data.pop(_KEY, None)
         return data
 
     def drop_defaults(self, data: Plain, place: Place) -> None:
@@ -262,19 +269,16 @@ class _Objects:
 
     def _check_default(self, model: Value, entry: str) -> None:
         """Raise UnfitError if an entry of `stated_default` differs from the default in a model."""
-        name, _, text = entry.partition("=")
+        name, _, _ = entry.partition("=")
         field = self._fields.get(name)
         if field is None or name in model.__pydantic_fields_set__:
             return
-        if entry == stated_default(field):
-            return
-        with contextlib.suppress(ValueError, RecursionError):  # as 0.0 is for 0
-            if json.loads(text) == _comparable(held(model, name, None)):
-                return
-        raise UnfitError(
-            f"{type(model).__name__}.{name} was not set, and the caller's default for it,"
-            f" {text[:_SHOWN_CHARACTERS_MAX]}, is not the server's; set the field"
-        )
+        # The second form is that of a default which `validate_default` has converted.
+        if entry != stated_default(field) and entry != _stated(name, held(model, name, None)):
+            raise UnfitError(
+                f"{type(model).__name__}.{name} was not set, and the caller's default for it is not"
+                " the server's; set the field"
+            )
 
     def fields_of(self, data: dict[Plain, Plain], value: Value) -> Iterable[tuple[Plain, Value]]:
         """Pair the parts of a received map that may hold marks with the fields of its object."""
@@ -297,7 +301,9 @@ def _may_be_unset(field: Field, value: Value) -> bool:
     A handler may check `"is_admin" in user.model_fields_set`, which a mark must not get around.
     """
     may_vary = field.factory is not None or type(field.default).__hash__ is None
-    return may_vary or field.is_default(value)
+    # A model that has nothing else to send also sends the 0 of `rate: float = 0`.
+    is_number = type(field.default) is int and isinstance(value, float | Decimal)
+    return may_vary or field.is_default(value) or (is_number and value == field.default)
 
 
 # Each of these pairs the parts of a received container with the values that they have become.
