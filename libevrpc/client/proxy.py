@@ -146,11 +146,13 @@ def _blocking_function(
 ) -> Callable[..., Any]:
     """Return a function that calls a method and waits."""
     names = method.positional
+    numbered = tuple(enumerate(names))
     whole = len(names) if method.required.issubset(names) else -1
 
     def call(*positional: Any, **keywords: Any) -> Any:
         if len(positional) == whole and not keywords:  # most calls need no further check
-            keywords = dict(zip(names, positional))  # noqa: B905 - `strict` costs 0.2 us
+            for index, name in numbered:  # `dict(zip(...))` takes longer for a few names
+                keywords[name] = positional[index]
         else:
             keywords = method.by_name(positional, keywords)
         try:
