@@ -493,7 +493,7 @@ class _Model:
         if not (fields or written) and self._writer.defaults_of:
             # The mark needs a key to repeat. Only a server of 0.3.0 counts these fields as set.
             numbers = self._writer.defaults_of(record).whole_numbers
-            fields = {each.name: each.default for each in numbers if self._is_as_made(each)}
+            fields = {each.name: each.default for each in numbers if self._may_send_default(each)}
         readers = [record]
         # The receiver's class may be a base with other aliases. Further keys must do no harm.
         if self._writer.by_name and extra_mode in (None, "ignore"):
@@ -510,7 +510,7 @@ class _Model:
                 unset.insert(0, MAY_DROP)
         return marked(written, unset)
 
-    def _is_as_made(self, field: Field) -> bool:
+    def _may_send_default(self, field: Field) -> bool:
         """Return True if a field has its default, and may be sent."""
         return field.is_default(self._parts[field.name]) and not self._stays_with_caller(field)
 
