@@ -390,7 +390,8 @@ def test_a_handler_of_the_program_keeps_sighup(serve):
 
 def test_a_terminal_that_is_closed_ends_the_server(serve, tmp_path):
     terminal, device = pty.openpty()
-    words = "setsid", "--ctty", sys.executable, "-m", "libevrpc", "serve", "model:Model", *ANY_PORT
+    starter = "env", "--default-signal=HUP", "setsid", "--ctty"  # The tests may run under nohup.
+    words = *starter, sys.executable, "-m", "libevrpc", "serve", "model:Model", *ANY_PORT
     streams = {"stdin": device, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
     with psutil.Popen([*words, "--processes", "2"], cwd=tmp_path, **streams) as program:
         os.close(device)
