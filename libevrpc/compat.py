@@ -133,6 +133,39 @@ class Rule(Enum):
         edition="0.4",
         is_silent=True,
     )
+    REFUSES_EXCESS_CALLS = Difference(
+        "Server",
+        "Waiting for a worker or a batch has begun to make calls miss their deadlines",
+        "The excess is [refused early](overload.md#early-refusals), so that it can go elsewhere",
+        "It waits, is skipped, and ends with DEADLINE_EXCEEDED",
+        "Handle RESOURCE_EXHAUSTED where you handle DEADLINE_EXCEEDED",
+        edition="0.4",
+    )
+    CALLS_TAKE_TURNS = Difference(
+        "Server",
+        "Calls of several methods or connections wait for a worker",
+        "Methods and connections [take turns](overload.md#turns)",
+        "The calls start in the order of their arrival",
+        "Wait for a call before you make one of another method that must start after it",
+        edition="0.4",
+        is_silent=True,
+    )
+    LIMITS_ASYNC_HANDLERS = Difference(
+        "Server",
+        "The calls of an async method pile up, and no rule of `concurrency_max` covers it",
+        "An [adaptive limit](overload.md#async-handlers) refuses those that would be late",
+        "All of them start",
+        "Set `concurrency_max` to 0 for a method that must never be refused",
+        edition="0.4",
+    )
+    CALLS_WAIT_FOR_A_PLACE = Difference(
+        "Client",
+        "A blocking or awaited call finds `calls_per_connection_max` calls in flight",
+        "It [waits for a place](flow-control.md#back-pressure), until its deadline",
+        "It fails with RESOURCE_EXHAUSTED",
+        "Limit your concurrent calls yourself if you rely on that error",
+        edition="0.4",
+    )
 
     # -- edition 0.2 --------------------------------------------------------------------
 
