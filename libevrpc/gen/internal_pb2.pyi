@@ -15,10 +15,12 @@ class PingResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class CancelRequest(_message.Message):
-    __slots__ = ("correlation_id",)
+    __slots__ = ("correlation_id", "expired")
     CORRELATION_ID_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_FIELD_NUMBER: _ClassVar[int]
     correlation_id: int
-    def __init__(self, correlation_id: _Optional[int] = ...) -> None: ...
+    expired: bool
+    def __init__(self, correlation_id: _Optional[int] = ..., expired: _Optional[bool] = ...) -> None: ...
 
 class CancelResponse(_message.Message):
     __slots__ = ("found",)
@@ -55,7 +57,7 @@ class SteerRequest(_message.Message):
     def __init__(self, command: _Optional[str] = ..., value: _Optional[float] = ..., force: _Optional[bool] = ..., reset: _Optional[bool] = ...) -> None: ...
 
 class SteerResponse(_message.Message):
-    __slots__ = ("drained", "weight", "share_percent", "weight_adapts", "stored", "in_flight", "calls", "processes", "application_ready")
+    __slots__ = ("drained", "weight", "share_percent", "weight_adapts", "stored", "in_flight", "calls", "processes", "application_ready", "unfinished")
     DRAINED_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     SHARE_PERCENT_FIELD_NUMBER: _ClassVar[int]
@@ -65,6 +67,7 @@ class SteerResponse(_message.Message):
     CALLS_FIELD_NUMBER: _ClassVar[int]
     PROCESSES_FIELD_NUMBER: _ClassVar[int]
     APPLICATION_READY_FIELD_NUMBER: _ClassVar[int]
+    UNFINISHED_FIELD_NUMBER: _ClassVar[int]
     drained: bool
     weight: float
     share_percent: float
@@ -74,7 +77,8 @@ class SteerResponse(_message.Message):
     calls: int
     processes: int
     application_ready: bool
-    def __init__(self, drained: _Optional[bool] = ..., weight: _Optional[float] = ..., share_percent: _Optional[float] = ..., weight_adapts: _Optional[bool] = ..., stored: _Optional[bool] = ..., in_flight: _Optional[int] = ..., calls: _Optional[int] = ..., processes: _Optional[int] = ..., application_ready: _Optional[bool] = ...) -> None: ...
+    unfinished: int
+    def __init__(self, drained: _Optional[bool] = ..., weight: _Optional[float] = ..., share_percent: _Optional[float] = ..., weight_adapts: _Optional[bool] = ..., stored: _Optional[bool] = ..., in_flight: _Optional[int] = ..., calls: _Optional[int] = ..., processes: _Optional[int] = ..., application_ready: _Optional[bool] = ..., unfinished: _Optional[int] = ...) -> None: ...
 
 class ServiceDescription(_message.Message):
     __slots__ = ("name", "methods", "plain", "typed", "doc", "types")
