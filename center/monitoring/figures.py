@@ -127,6 +127,8 @@ class Figures:
                 server.figures.load = server.load
                 if found.HasField("host_load") and math.isfinite(found.host_load):
                     server.figures.host_load = found.host_load
+                if found.HasField("unfinished"):
+                    server.figures.unfinished = found.unfinished
 
     # -- between centers ------------------------------------------------------------------
 

@@ -39,7 +39,7 @@ class PlacesResponse(_message.Message):
     def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReportRequest(_message.Message):
-    __slots__ = ("address", "services", "load", "weight", "tags", "draining", "session", "cpu", "memory_bytes", "in_flight", "qps", "connections", "cluster_id", "epoch", "version", "host_load", "service_rates", "span_s", "successes", "errors", "faults", "waiting", "recent_calls")
+    __slots__ = ("address", "services", "load", "weight", "tags", "draining", "session", "cpu", "memory_bytes", "in_flight", "qps", "connections", "cluster_id", "epoch", "version", "host_load", "service_rates", "span_s", "successes", "errors", "faults", "waiting", "recent_calls", "unfinished")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     SERVICES_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
@@ -63,6 +63,7 @@ class ReportRequest(_message.Message):
     FAULTS_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     RECENT_CALLS_FIELD_NUMBER: _ClassVar[int]
+    UNFINISHED_FIELD_NUMBER: _ClassVar[int]
     address: str
     services: _containers.RepeatedScalarFieldContainer[str]
     load: float
@@ -86,7 +87,8 @@ class ReportRequest(_message.Message):
     faults: int
     waiting: int
     recent_calls: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ..., span_s: _Optional[float] = ..., successes: _Optional[int] = ..., errors: _Optional[int] = ..., faults: _Optional[int] = ..., waiting: _Optional[int] = ..., recent_calls: _Optional[_Iterable[int]] = ...) -> None: ...
+    unfinished: int
+    def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ..., span_s: _Optional[float] = ..., successes: _Optional[int] = ..., errors: _Optional[int] = ..., faults: _Optional[int] = ..., waiting: _Optional[int] = ..., recent_calls: _Optional[_Iterable[int]] = ..., unfinished: _Optional[int] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
     __slots__ = ("not_ready", "centers", "places", "epoch", "in_map", "cluster_id", "version", "outdated")
@@ -237,7 +239,7 @@ class ServerView(_message.Message):
     def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., state: _Optional[str] = ..., age_s: _Optional[float] = ..., load: _Optional[float] = ..., figures: _Optional[_Union[ServerFigures, _Mapping]] = ..., tags: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ServerFigures(_message.Message):
-    __slots__ = ("cpu", "memory_bytes", "in_flight", "qps", "connections", "host_load", "load")
+    __slots__ = ("cpu", "memory_bytes", "in_flight", "qps", "connections", "host_load", "load", "unfinished")
     CPU_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -245,6 +247,7 @@ class ServerFigures(_message.Message):
     CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     HOST_LOAD_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
+    UNFINISHED_FIELD_NUMBER: _ClassVar[int]
     cpu: float
     memory_bytes: int
     in_flight: int
@@ -252,7 +255,8 @@ class ServerFigures(_message.Message):
     connections: int
     host_load: float
     load: float
-    def __init__(self, cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., host_load: _Optional[float] = ..., load: _Optional[float] = ...) -> None: ...
+    unfinished: int
+    def __init__(self, cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., host_load: _Optional[float] = ..., load: _Optional[float] = ..., unfinished: _Optional[int] = ...) -> None: ...
 
 class FiguresRequest(_message.Message):
     __slots__ = ("departed_within_s",)

@@ -123,8 +123,9 @@ static PyObject *enter(Table *self, PyObject *request, PyObject *entry) {
     call->deadline_s = poller->now_s + timeout_s;
     INCREMENT(self->host, calls);
     INCREMENT(entry, calls);
+    PyObject *unfinished = GET(self->host, unfinished);
     if (!PyErr_Occurred() && !PyDict_SetItem(self->in_flight, call->number, made) &&
-        call->deadline_s < self->next_deadline_s) {
+        !PyDict_SetItem(unfinished, made, Py_None) && call->deadline_s < self->next_deadline_s) {
       PyObject *deadline = PyFloat_FromDouble(call->deadline_s);
       DO(set_timer, SELF, deadline);
       Py_XDECREF(deadline);
@@ -172,6 +173,13 @@ static void count_duration(PyObject *histogram, double seconds) {
   PUT(histogram, sum_s, PyFloat_FromDouble(number(GET(histogram, sum_s)) + seconds));
 }
 
+static PyObject *remove_work(Table *self, PyObject *call) {
+  PyObject *unfinished = checked(GET(self->host, unfinished), &PyDict_Type);
+  if (unfinished) Py_XDECREF(pop(unfinished, call));
+  if (IS(self->host, stopping)) DO(wake_stop, SELF);
+  return result_of(Py_None);
+}
+
 static bool finish(Table *self, Call *call, PyObject *outcome) {
   PyObject *removed = pop(self->in_flight, call->number);
   PyObject *answer;
@@ -184,6 +192,7 @@ static bool finish(Table *self, Call *call, PyObject *outcome) {
   if (is_quick_success && call->returned_s && !call->needs_recording) {
     SET(call->scope, call, Py_None);
     ASSIGN(call->controller, Py_None);
+    Py_XDECREF(remove_work(self, (PyObject *)call));
     answer = Py_NewRef(outcome);
   } else {
     answer = CALL(record, SELF, (PyObject *)call, outcome);
@@ -227,6 +236,7 @@ static PyMethodDef Table_methods[] = {
     METHOD(admit, admit, METH_O),
     METHOD(enter, enter_method, METH_FASTCALL),
     METHOD(finish, finish_method, METH_FASTCALL),
+    METHOD(remove_work, remove_work, METH_O),
     METHOD(count_unanswered, count_unanswered, METH_NOARGS),
     {0},
 };

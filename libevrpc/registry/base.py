@@ -102,6 +102,7 @@ class LoadSample:
         usage: what the server's weight is computed from, or None until it has been measured.
         waiting: calls that wait for a worker, or None if that is unknown.
         recent_calls: the calls of the last minute, by service.
+        unfinished: see `ServerStatistics`; None if that is unknown.
     """
 
     utilisation: float
@@ -115,6 +116,7 @@ class LoadSample:
     usage: Usage | None = None
     waiting: int | None = None
     recent_calls: Mapping[str, RecentCalls] = field(default_factory=dict)
+    unfinished: int | None = None
 
 
 class Registrar(Protocol):

@@ -186,8 +186,8 @@ class ServiceTable:
         entries = [entry for entry in self.entries() if entry.service == name]
 
         def count_calls() -> tuple[int, int]:
-            in_flight = 0  # A running call finishes without the table, so it is not waited for.
-            return in_flight, sum(entry.calls for entry in entries)
+            unfinished = 0  # A running call finishes without the table, so it is not waited for.
+            return unfinished, sum(entry.calls for entry in entries)
 
         wait_until_idle(count_calls, _WITHDRAW_MAX_S, _WITHDRAW_QUIET_S)
 

@@ -189,7 +189,7 @@ class PoolThread:
     # -- stopping -----------------------------------------------------------------------
 
     def drain(self, except_call: ServerCall | None = None) -> InterruptibleEvent:
-        """Refuse new calls and notify the peers; the event is set while no call is left.
+        """Refuse new calls and notify the peers; the event is set while no work is left.
 
         Thread-safe. `except_call` is not waited for.
         """
@@ -250,6 +250,7 @@ class PoolThread:
         self.loop.abandon()
         self._executors.abandon()
         self.calls.history.after_fork()
+        self.calls.unfinished.clear()
         for session in self.sessions:
             session.calls.abandon()
             session.transport.abandon()
@@ -272,7 +273,10 @@ class PoolThread:
             if not notified and lifetime.is_idle(self._drain_except):
                 lifetime.abort()
         busy = [each for each in self.sessions if not each.lifetime.is_idle(self._drain_except)]
-        if busy:  # A protocol without GOAWAY can bring new calls until its connection is closed.
+        unfinished = self.calls.unfinished
+        has_work = len(unfinished) > (self._drain_except in unfinished)
+        # A protocol without GOAWAY can bring new calls until its connection is closed.
+        if busy or has_work:
             drained.clear()
         else:
             drained.set()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -44,6 +45,7 @@ _OFFER_EVERY_S = 0.1
 """How often a stopping server offers its clients the calls that it may not finish."""
 _LEAVE_S = 1.0
 """How long a drained server waits for its peers to close their connections."""
+_KINDS_LOGGED = 10
 
 
 class ServerThreads:
@@ -165,7 +167,7 @@ class ServerThreads:
     def stop(
         self, drain_s: float, hurry: InterruptibleEvent, after_calls: Callable[[], object]
     ) -> None:
-        """Finish the running calls, until `drain_s` is over or `hurry` is set; end all threads.
+        """Finish all work, until `drain_s` is over or `hurry` is set; end all threads.
 
         `after_calls` is called when the handlers are done, and can still use their asyncio loop.
         """
@@ -186,13 +188,9 @@ class ServerThreads:
         closed = [thread.close_connections() for thread in self.pool]
         _wait_for_all(closed, min(until_s, monotonic_s() + _LEAVE_S), hurry)
         _wait_for_all(drained, until_s, hurry)  # a further call may have begun in the meantime
-        if drain_s and not hurry.is_set() and (left := self._count_calls(own_call)):
-            log.warning("the stop cuts off calls after drain_s = %g calls=%d", drain_s, left)
-
-    def _count_calls(self, but: ServerCall | None) -> int:
-        sessions = [session for thread in self.pool for session in thread.sessions.copy()]
-        calls = [call for each in sessions for call in each.calls.in_flight.copy().values()]
-        return len(calls) - (but in calls)
+        work = (call for thread in self.pool for call in thread.calls.unfinished.copy())
+        if left := [call for call in work if call is not own_call]:
+            _log_cut_off(left, drain_s, hurry.is_set())
 
     def _end_threads(self, hurry: InterruptibleEvent, after_calls: Callable[[], object]) -> None:
         def join_s() -> float:
@@ -279,7 +277,22 @@ class ServerThreads:
             worker_busy_s=self._workers.busy_s + sum(each.loop.poller.busy_s for each in pool),
             methods=methods.statistics(),
             moved=sum(each["moved"] for each in endings),
+            unfinished=sum(len(thread.calls.unfinished) for thread in pool),
         )
+
+
+def _log_cut_off(calls: list[ServerCall], drain_s: float, is_hurried: bool) -> None:
+    """Log the work that a stop gives up, by its methods."""
+    kinds = Counter(
+        f"{call.entry.label} {'running' if call.started_s else 'not started'}" for call in calls
+    )
+    named = ", ".join(f"{count} of {kind}" for kind, count in kinds.most_common(_KINDS_LOGGED))
+    when = "at once" if is_hurried else f"after drain_s = {drain_s:g}"
+    # A program that asks for a stop without a drain expects failed calls. The loss of a one-way
+    # call is still a warning, because no caller learns of it.
+    is_expected = (is_hurried or not drain_s) and not any(call.request.oneway for call in calls)
+    level = logging.INFO if is_expected else logging.WARNING
+    log.log(level, "the stop cuts off calls %s calls=%d: %s", when, len(calls), named)
 
 
 def _wait_for_all(

@@ -89,12 +89,12 @@ class SteerCommand:
 
             def read() -> tuple[int, int]:
                 state.CopyFrom(steer(SteerRequest(), idempotent=True))
-                return state.in_flight, state.calls
+                return _unfinished(state), state.calls
 
             within_s = given.within or WAIT_S
             if (given.wait or given.within) and not wait_until_idle(read, within_s):
                 text = f"{given.address} is drained, but still has calls after {within_s:g} s"
-                text += f": {state.in_flight} in flight. A drain does not end open streams,"
+                text += f": {_described_calls(state)}. A drain does not end open streams,"
                 text += " and clients of a fixed address ignore drains"
                 raise RpcError(StatusCode.DEADLINE_EXCEEDED, text)
         self._print(state, given)
@@ -123,11 +123,13 @@ class SteerCommand:
                 "processes",
                 "application_ready",
             ]
-            print_json({"address": given.address} | {name: getattr(state, name) for name in names})
+            values = {name: getattr(state, name) for name in names}
+            print_json({"address": given.address} | values | {"unfinished": _unfinished(state)})
             return
         parts = ["drained" if state.drained else "not drained", f"weight {state.weight:g}"]
         parts += [f"share {state.share_percent:g} %"] * bool(state.share_percent)
         parts += [f"{state.in_flight} calls in flight"] * state.drained
+        parts += [_other_work(state)] * (state.drained and state.unfinished > state.in_flight)
         parts += [f"for all {state.processes} processes"] * (state.processes > 1)
         print_line(f"{given.address}: {', '.join(parts)}")
         if self.name == "weight" and not given.reset and state.weight_adapts:
@@ -138,6 +140,20 @@ class SteerCommand:
             print_line("it gets no calls until its application is ready (set_ready, ready_check)")
         if not state.stored:
             print_line("this ends with the process: it has no fixed port, or no usable state_dir")
+
+
+def _unfinished(state: SteerResponse) -> int:
+    """Return all work of a server. Servers up to 0.3.0 report only their calls in flight."""
+    return max(state.unfinished, state.in_flight)
+
+
+def _other_work(state: SteerResponse) -> str:
+    return f"{state.unfinished - state.in_flight} unfinished without a caller"
+
+
+def _described_calls(state: SteerResponse) -> str:
+    others = f", and {_other_work(state)}" * (state.unfinished > state.in_flight)
+    return f"{state.in_flight} in flight{others}"
 
 
 def _is_center(client: RpcClient) -> bool:

@@ -13,10 +13,13 @@ Its *outcome* belongs to the first thread that calls `owner.finish`:
 These are the combinations:
 
     run       in flight                      ended
-    waiting   it is queued or postponed      it was interrupted; the run will skip the handler
+    waiting   it is queued or postponed      it is released, and its handler never runs
     running   the handler works              the handler goes on, and its result is dropped
-    returned  the reply is being encoded,    it is *released*: it gives back its place in a
-              or is deferred                 limiter, and drops its controller
+    returned  the reply is being encoded,    it is released
+              or is deferred
+
+A call that is *released* leaves the account of work, gives back its place in a limiter, and drops
+its controller.
 
 Usually the run ends the call, and sets no flag. The flags record the other ways:
 
@@ -141,6 +144,9 @@ class CallOwner(Protocol):
         """Keep a call until the peer has read more replies; return False if it is to run now."""
 
     def fail_connection(self, error: BaseException) -> None:
+        """See `TableCore`."""
+
+    def remove_work(self, call: Any, /) -> None:
         """See `TableCore`."""
 
     def within_limit(self, request: Request, outcome: Outcome) -> Outcome:
@@ -302,6 +308,7 @@ class ServerCall(CallCore):
     Attributes:
         failure_replaced: an interceptor has replaced the controller's failure by a response.
         was_postponed: it has waited for its own caller to read, which is no load of the server.
+        expired_at_caller: its caller has reported that its deadline has passed.
         offered_s, offer_pause_s: see `Moves`.
         token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
@@ -316,6 +323,7 @@ class ServerCall(CallCore):
     failure_replaced = False
     run_over = False
     was_postponed = False
+    expired_at_caller = False
     offered_s = 0.0
     offer_pause_s = 0.0
     token_name = ""
@@ -438,13 +446,14 @@ class ServerCall(CallCore):
         self.run_over = True
 
     def release(self) -> None:
-        """Give back what an ended call holds, if its run has returned (rule 2). Thread-safe."""
-        if not self.returned_s:
+        """Give back what an ended call holds, unless it is running (rules 1, 2). Thread-safe."""
+        if self.started_s and not self.returned_s:
             return
         # Each of these three references is part of a cycle.
         self.scope.call = None
         self.controller = None
         self.seen = None
+        self.owner.remove_work(self)
         if self.on_release is None:
             return
         with self.owner.lock:
@@ -638,7 +647,7 @@ class ServerCall(CallCore):
 
     def cancel_error(self) -> RpcError:
         """Return why a cancelled call has ended."""
-        if monotonic_s() >= self.deadline_s - _EARLY_S:
+        if self.expired_at_caller or monotonic_s() >= self.deadline_s - _EARLY_S:
             return RpcError.from_errno(Errno.TIMED_OUT, EXPIRED)
         return RpcError(StatusCode.CANCELLED, "the call was cancelled, or its connection closed")
 

@@ -110,6 +110,8 @@ class CallHost:
         processes, moves: None unless this is one of several processes.
         stopping: new calls are refused.
         calls: how many were admitted so far.
+        unfinished: the account of work. A call is in it from its admission until it has ended and
+            its handler has returned, whatever becomes of its caller or its connection.
         inline_s: the time that slow inline handlers have blocked the loop.
     """
 
@@ -123,6 +125,7 @@ class CallHost:
     moves: Moves | None = None
     stopping: bool = False
     calls: int = 0
+    unfinished: dict[ServerCall, None] = field(default_factory=dict)
     inline_s: float = 0.0
     limits: CallLimits = field(init=False)
 
@@ -192,6 +195,7 @@ class TableCore:
     record: Callable[[ServerCall, Outcome], Outcome | None]
     respond_when_full: Callable[[ServerCall, Outcome], None]
     fail_connection: Callable[[BaseException], None]
+    wake_stop: Callable[[], None]
 
     def __init__(
         self,
@@ -272,6 +276,7 @@ class TableCore:
         self.host.calls += 1
         entry.calls += 1
         self.in_flight[call.number] = call
+        self.host.unfinished[call] = None
         if call.deadline_s < self.next_deadline_s:
             self.set_timer(call.deadline_s)
         return call
@@ -291,9 +296,10 @@ class TableCore:
             )
             answer: Outcome | None = outcome
             if is_quick_success and call.returned_s and not call.needs_recording:
-                # For such a call, `ServerCall.release` would only break these two cycles.
+                # For such a call, `ServerCall.release` would do no more than this.
                 call.scope.call = None
                 call.controller = None
+                self.remove_work(call)
             else:
                 answer = self.record(call, outcome)
             if answer is not None and not self.owner.respond(call.request, answer):
@@ -303,6 +309,13 @@ class TableCore:
         finally:
             self._finishing.pop()
         return True
+
+    def remove_work(self, call: ServerCall, /) -> None:
+        """Take a call out of the account of work. Repeatable and thread-safe."""
+        host = self.host
+        host.unfinished.pop(call, None)  # before `stopping` is read: a stop does the reverse
+        if host.stopping:
+            self.wake_stop()
 
 
 class CallTable(TableCore):
@@ -460,13 +473,25 @@ class CallTable(TableCore):
 
     def record(self, call: ServerCall, outcome: Outcome) -> Outcome | None:
         """Check, count, log and release a call that has ended; return what to send, if anything."""
+        try:
+            outcome = call.within_limit(outcome)
+            self._count_end(call, outcome)
+            if call.call_log is not None:
+                _log_outcome(call.call_log, call.request, outcome)
+        finally:
+            call.release()  # before the answer: the caller's next request must find its place free
+            call.run_end_hooks()
+        if isinstance(outcome, Interruption) and not outcome.answered:
+            return None
+        return outcome
+
+    def _count_end(self, call: ServerCall, outcome: Outcome) -> None:
         history = self.host.history
         entry = call.entry
         now_s = monotonic_s()
         started_s = call.started_s or now_s
         returned_s = call.returned_s or now_s
         stages_s = Stages(started_s - call.arrived_s, returned_s - started_s, now_s - returned_s)
-        outcome = call.within_limit(outcome)
         if isinstance(outcome, _Moved):
             history.add_move()
             call.failed = True  # so that a limiter does not take its time for that of a run
@@ -484,15 +509,11 @@ class CallTable(TableCore):
             history.add_error("failed", entry, self.peer, outcome, stages_s, fault=fault)
         elif now_s - call.arrived_s > self.settings.slow_call_s and not any(entry.streams):
             history.add_slow(entry, self.peer, stages_s)
-        try:
-            if call.call_log is not None:
-                _log_outcome(call.call_log, call.request, outcome)
-        finally:
-            call.release()  # before the answer: the caller's next request must find its place free
-            call.run_end_hooks()
-        if isinstance(outcome, Interruption) and not outcome.answered:
-            return None
-        return outcome
+
+    def wake_stop(self) -> None:
+        """Let a stopping loop check its work, unless more is left than the call that stops it."""
+        if len(self.host.unfinished) <= 1:
+            self.host.loop.wake()
 
     def within_limit(self, request: Request, outcome: Outcome) -> Outcome:
         """See `CallOwner`."""
@@ -627,10 +648,17 @@ class CallTable(TableCore):
         """See `TableOwner`."""
         self.owner.expect_heartbeats()
 
-    def cancel(self, correlation_id: int) -> bool:
-        """End the calls with this id for their caller; return False if there are none."""
-        ended = Interruption.silent("cancelled by the caller")
+    def cancel(self, correlation_id: int, expired: bool = False) -> bool:
+        """End the calls with this id for their caller; return False if there are none.
+
+        Args:
+            expired: their deadline has passed at the caller. That is earlier than here, by as long
+                as the request has taken to be read.
+        """
+        ended = Interruption.silent(EXPIRED if expired else "cancelled by the caller")
         calls = self._indexed().find_id(correlation_id, pop=True)
+        for call in calls:
+            call.expired_at_caller = expired
         if sum(self.finish(call, ended) for call in calls):
             return True
         self.owner.drop_reply(correlation_id)

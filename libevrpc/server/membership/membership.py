@@ -199,12 +199,12 @@ class Membership:
         return not wait_s or wait_until_idle(self._count_calls, wait_s)
 
     def _count_calls(self) -> tuple[int, int]:
-        """Return the calls in flight and the calls so far, of all processes."""
+        """Return the unfinished calls and the calls so far, of all processes."""
         counts = self.steering.steer(SteerRequest())
-        in_flight = counts.in_flight
+        unfinished = counts.unfinished
         if running_call() is not None:  # A handler that drains must not wait for its own call.
-            in_flight = max(0, in_flight - 1)
-        return in_flight, counts.calls
+            unfinished = max(0, unfinished - 1)
+        return unfinished, counts.calls
 
     def resume(self, reset: bool) -> None:
         """End a drain; see `RpcServer.resume`."""

@@ -124,6 +124,7 @@ class Steering:
             in_flight=counts.in_flight,
             calls=counts.calls,
             processes=settings.processes,
+            unfinished=counts.unfinished,
         )
 
     def _check(self, request: SteerRequest, wanted: Overrides, targets: Collection[Target]) -> None:
@@ -210,7 +211,7 @@ def wait_until_idle(
     """Wait until no call runs and none has come for `quiet_s`; return False after `within_s`.
 
     Args:
-        read: returns the calls in flight, and all calls so far.
+        read: returns the unfinished calls, and all calls so far.
         within_s: longest wait.
         quiet_s: enough for clients to learn of a change from a registry that notifies them.
     """
@@ -218,12 +219,12 @@ def wait_until_idle(
     seen = -1
     seen_s = 0.0
     while True:
-        in_flight, calls = read()
+        unfinished, calls = read()
         now_s = monotonic_s()
         if calls != seen:
             seen = calls
             seen_s = now_s
-        if not in_flight and now_s - seen_s >= min(quiet_s, within_s / 2):
+        if not unfinished and now_s - seen_s >= min(quiet_s, within_s / 2):
             return True
         if now_s >= until_s:
             return False

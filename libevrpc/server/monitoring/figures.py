@@ -81,8 +81,8 @@ class Figures:
     @classmethod
     def unpacked(cls, values: tuple[Any, ...]) -> Figures:
         """Return the figures that `packed` has returned, after msgpack has read them as tuples."""
-        (*counters, times, moved), state, methods, errors, families, processes = values
-        counters += tuple(MethodStatistics(*each) for each in times), moved
+        (*counters, times, moved, unfinished), state, methods, errors, families, processes = values
+        counters += tuple(MethodStatistics(*each) for each in times), moved, unfinished
         return cls(
             ServerStatistics(*counters),
             state,

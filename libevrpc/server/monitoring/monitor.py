@@ -118,6 +118,7 @@ class Monitor:
             "weight": self._standing.settings.weight,
             "share_percent": self._standing.settings.share_percent or None,
             "edition": self._settings.edition,
+            "unfinished": counts.unfinished,
         }
         rows = [
             (
@@ -198,6 +199,7 @@ class Monitor:
             figures.state == "SERVING",
         )
         yield single("server_calls_waiting", "Calls that wait for a worker", counts.waiting)
+        yield single("server_calls_unfinished", "Calls that a stop waits for", counts.unfinished)
         yield single("server_calls_moved_total", "Calls sent to an idle process", counts.moved)
         yield single("server_worker_threads", "Workers started", counts.worker_threads)
         yield single("server_worker_busy_seconds_total", "Time in calls", counts.worker_busy_s)

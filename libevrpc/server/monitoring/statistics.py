@@ -56,6 +56,8 @@ class ServerStatistics:
         worker_busy_s: seconds that all workers together have spent on calls.
         methods: the statistics of each method that has been called.
         moved: calls that left the queue of one process for an idle one, where they count again.
+        unfinished: all work, which a stop waits for. Beside the calls in flight, these are one-way
+            calls whose connection has closed, and handlers that go on after their call has ended.
     """
 
     connections: int
@@ -74,6 +76,7 @@ class ServerStatistics:
     worker_busy_s: float
     methods: tuple[MethodStatistics, ...] = ()
     moved: int = 0
+    unfinished: int = 0
 
     @property
     def advised_workers(self) -> int | None:
@@ -104,6 +107,7 @@ def totals_of(last: ServerStatistics) -> ServerStatistics:
         last,
         connections=0,
         in_flight=0,
+        unfinished=0,
         waiting=0,
         connections_per_loop=(),
         worker_threads=0,
@@ -153,6 +157,7 @@ class LoadSampler:
             usage=self._usage,
             waiting=statistics.waiting,
             recent_calls=self._services.recent,
+            unfinished=statistics.unfinished,
         )
 
     def _measure(self, statistics: ServerStatistics, totals: Totals, now_s: float) -> None:

@@ -414,6 +414,7 @@ class CenterRegistrar(_CenterThread):
             host_load=load.host_load,
             service_rates=[rate for pair in rates for rate in pair],
             waiting=load.waiting,
+            unfinished=load.unfinished,
         )
         if (usage := load.usage) is not None:
             request.span_s = usage.span_s
