@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.binding import Binding
 from libevrpc.clock import monotonic_s
+from libevrpc.compat import Rule
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import UsageError
 from libevrpc.protocols.detection import ProtocolAdapter
@@ -75,7 +76,9 @@ class ServerThreads:
         self.leave_handlers: Callable[[Callable[[], object]], object] | None = None
         self._runner_lock = threading.Lock()
         self._ended = False
-        self._workers = WorkerPool(settings.workers, settings.queue_max)
+        self._workers = WorkerPool(
+            settings.workers, settings.queue_max, Rule.CALLS_TAKE_TURNS.holds(settings.edition)
+        )
         self._dispatch_thread: DispatchThread | None = None
 
     def start(

@@ -70,6 +70,7 @@ from libevrpc.protocols.engine import EXPIRED, Callee, Outcome, ServerEngine
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.controller import EndHooks, ServerController, controlled_by
+from libevrpc.server.calls.overload import Ticket
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.withheld import is_withheld
 from libevrpc.server.processes.forks import end_child
@@ -166,6 +167,9 @@ class CallOwner(Protocol):
 
     def cancel_call(self, call: ServerCall) -> bool:
         """End a call as cancelled, and answer it so; return False if it has ended before."""
+
+    def skip(self, call: ServerCall) -> None:
+        """Dispose of a call that its queue has dropped under overload."""
 
     def count_inline(self, call: ServerCall, took_s: float) -> None:
         """Count a slow run of an inline handler as load: it may have waited, which takes no CPU."""
@@ -309,6 +313,7 @@ class ServerCall(CallCore):
         failure_replaced: an interceptor has replaced the controller's failure by a response.
         was_postponed: it has waited for its own caller to read, which is no load of the server.
         expired_at_caller: its caller has reported that its deadline has passed.
+        missed_deadline: it has ended because of its deadline.
         offered_s, offer_pause_s: see `Moves`.
         token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
@@ -324,6 +329,7 @@ class ServerCall(CallCore):
     run_over = False
     was_postponed = False
     expired_at_caller = False
+    missed_deadline = False
     offered_s = 0.0
     offer_pause_s = 0.0
     token_name = ""
@@ -365,6 +371,12 @@ class ServerCall(CallCore):
     def ended(self) -> bool:
         """True once it has its outcome. Thread-safe."""
         return self.number not in self.owner.in_flight
+
+    def ticket(self) -> Ticket[Any]:
+        """Return its place in a queue. Overload drops only a call that its client could repeat."""
+        may_be_dropped = self.returnable and not self.was_postponed
+        deadline_s = self.deadline_s if may_be_dropped else inf
+        return Ticket(self, self.entry.queue, self.owner, self.arrived_s, deadline_s)
 
     def update_shortcut(self) -> None:
         """Decide whether its end may skip `CallTable.record`."""

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from enum import Enum, auto
 from math import ceil, inf, sqrt
+from typing import NamedTuple
 
 FIRST_LIMIT = 40
 """The limit before the first measurement, as in brpc."""
 ALPHA = 0.3
 """Share by which the latency may exceed its value without load. It is brpc's default."""
 SLACK_S = 0.005
-"""Added to the latency without load, so that bursts of very short calls are not refused."""
+"""Added to each latency, so that bursts of very short calls are not refused."""
 WINDOW_S = 0.1
 """A window of measurement lasts at least this long."""
 WINDOW_CALLS = 20
-"""A window of measurement has at least this many calls."""
+"""A window of measurement has at least this many calls, or fewer under a very low limit."""
+WINDOW_CALLS_MIN = 8
+CHANGE = sqrt(2.0)
+"""Twice the calls at once take twice as long if they wait for each other, and otherwise no longer.
+This factor lies between the two."""
 REMEASURE_S = 25.0
 SMOOTHING = 0.1
 
@@ -31,80 +38,173 @@ class Limiter:
         self.in_flight = 0
         self._refused = False
 
-    def acquire(self) -> bool:
-        """Take a place; return False if there is none."""
+    def acquire(self, timeout_s: float = inf) -> bool:
+        """Take a place for a call with this time-out; return False if there is none."""
         if self.in_flight >= self.limit:
             self._refused = True
             return False
         self.in_flight += 1
         return True
 
-    def release(self, admitted_s: float, now_s: float, measured: bool) -> None:
-        """Free a place. `measured` is False for a failed call, which may have been very short."""
+    def release(
+        self, admitted_s: float, now_s: float, measured: bool, missed: bool = False
+    ) -> None:
+        """Free a place.
+
+        Args:
+            measured: False for a failed call, which may have been very short.
+            missed: the call has ended because of its deadline.
+        """
         self.in_flight -= 1
 
 
-class AutoLimiter(Limiter):
-    """brpc's gradient: limit = peak rate * ((2 + ALPHA) * latency without load - latency).
+class _Trial(Enum):
+    """The change of the limit whose effect is being measured."""
 
-    By Little's law, peak rate times latency without load is what the method can do at once. Unlike
-    in brpc, the limit changes only while calls are refused or slow, so a quiet time does not
-    lower it. To find the latency without load it is halved now and then, and again for as long as
-    that shortens the calls.
+    NONE = auto()
+    DOUBLED = auto()
+    HALVED = auto()
+
+
+class _Measurement(NamedTuple):
+    """What one window has shown.
+
+    Both latencies agree in a steady state. While the number of calls in flight changes, the quick
+    calls end first. The mean of those that have ended is then too low, and Little's law too high.
+
+    Attributes:
+        are_missed: most calls have missed their deadlines, so their real latency is unknown.
+    """
+
+    limit: int
+    rate: float
+    least_latency_s: float
+    most_latency_s: float
+    are_missed: bool
+
+
+@dataclass(slots=True)
+class _Window:
+    """The calls that have ended since `began_s`; `calls` were admitted under the present limit."""
+
+    began_s: float
+    ended: int = 0
+    in_flight_sum: int = 0
+    calls: int = 0
+    sum_s: float = 0.0
+    missed: int = 0
+
+
+class AutoLimiter(Limiter):
+    """Finds the limit at which further calls at once would only wait for each other.
+
+    By Little's law, that is the peak rate times the latency without load, as in brpc's limiter. But
+    a long latency alone shows no overload: the method may be slow by nature, or have become so.
+    So the limit is doubled or halved on trial, and again only if the latency shows that it helps.
+    No trial begins unless calls are refused, so a quiet time does not lower the limit.
     """
 
     def __init__(self) -> None:
         super().__init__(FIRST_LIMIT)
+        self._trial = _Trial.NONE
+        self._before = _Measurement(FIRST_LIMIT, 0.0, inf, inf, False)  # the trial, or the last one
         self._no_load_s = inf
         self._peak_rate = 0.0
-        self._remeasure_at_s = 0.0
-        self._halved_s = -inf
-        self._measuring = False
-        self._began_s = 0.0
-        self._sum_s = 0.0
-        self._calls = 0
+        self._remeasure_at_s = -inf
+        self._changed_s = -inf
+        self._refused_s = -inf
+        self._is_filling = False
+        self._window: _Window | None = None
 
-    def release(self, admitted_s: float, now_s: float, measured: bool) -> None:
+    def release(
+        self, admitted_s: float, now_s: float, measured: bool, missed: bool = False
+    ) -> None:
         """Free a place, and set the limit at the end of a window."""
         super().release(admitted_s, now_s, measured)
-        if not measured or admitted_s < self._halved_s:
+        if self._refused and self._is_filling:  # only now do calls feel the doubled limit
+            self._is_filling = False
+            self._changed_s = now_s
+            self._window = None
+        is_current = admitted_s >= self._changed_s
+        if not measured or (self._window is None and not is_current):
             return
-        if not self._calls:
-            self._began_s = now_s
-        self._calls += 1
-        self._sum_s += now_s - admitted_s
-        span_s = now_s - self._began_s
-        latency_s = self._sum_s / self._calls
-        if self._calls >= WINDOW_CALLS and span_s >= max(WINDOW_S, latency_s):
-            self._adjust(latency_s, self._calls / span_s, now_s)
-            self._calls = 0
-            self._sum_s = 0.0
-            self._refused = False
+        window = self._window = self._window or _Window(now_s)
+        window.ended += 1
+        window.in_flight_sum += self.in_flight + 1
+        if not is_current:
+            return
+        window.calls += 1
+        window.sum_s += now_s - admitted_s
+        window.missed += missed
+        span_s = now_s - window.began_s
+        mean_s = window.sum_s / window.calls
+        calls_min = max(WINDOW_CALLS_MIN, min(WINDOW_CALLS, 2 * self.limit))
+        if window.calls < calls_min or span_s < max(WINDOW_S, mean_s):
+            return
+        rate = window.ended / span_s
+        by_little_s = window.in_flight_sum / window.ended / rate
+        latencies_s = mean_s + SLACK_S, max(mean_s, by_little_s) + SLACK_S
+        limit = self.limit
+        self._adjust(
+            _Measurement(limit, rate, *latencies_s, 2 * window.missed > window.calls), now_s
+        )
+        if self.limit != limit:
+            self._changed_s = now_s
+        if self._refused:
+            self._refused_s = now_s
+        self._window = None
+        self._refused = False
 
-    def _adjust(self, latency_s: float, rate: float, now_s: float) -> None:
-        self._peak_rate = max(rate, self._peak_rate + (rate - self._peak_rate) * SMOOTHING**2)
-        if self._measuring or self._no_load_s == inf:
-            shorter = (latency_s + SLACK_S) * (1 + ALPHA) < self._no_load_s
-            self._remeasure_at_s = now_s if shorter else now_s + REMEASURE_S
-            self._peak_rate = min(self._peak_rate, 2 * rate)
-            self._no_load_s = latency_s
-        elif latency_s < self._no_load_s:
-            self._no_load_s += (latency_s - self._no_load_s) * SMOOTHING
-        base_s = self._no_load_s + SLACK_S
-        slow = latency_s > base_s * (1 + ALPHA)
-        needed = self._peak_rate * max(base_s, (2 + ALPHA) * base_s - latency_s)
-        target = ceil(needed + 2 * sqrt(needed) + 1)  # calls do not arrive evenly
-        never_halved = self._halved_s == -inf  # the method may have been overloaded from the start
-        unsure = slow or self._measuring or never_halved
-        self._measuring = self._refused and unsure and now_s >= self._remeasure_at_s
-        if self._measuring:
-            self.limit = ceil(min(self.limit, self._peak_rate * base_s) / 2)
-            self._halved_s = now_s
-        elif slow and self._refused:
-            self.limit = target
-        elif slow:
-            self.limit = max(target, min(self.limit, FIRST_LIMIT))
-        elif self._refused:
-            self.limit = max(target, ceil(self.limit * (1 + ALPHA)))
+    def _adjust(self, found: _Measurement, now_s: float) -> None:
+        before = self._before
+        self._peak_rate = max(found.rate, self._peak_rate * (1.0 - SMOOTHING**2))
+        if self._trial is _Trial.HALVED:
+            is_quicker = found.most_latency_s * CHANGE < before.least_latency_s
+            if (is_quicker or found.are_missed or before.are_missed) and self.limit > 1:
+                self._try(_Trial.HALVED, found, self.limit / 2)
+            else:
+                self._settle(found, max(found.rate, before.rate), now_s)
+        elif not self._refused:
+            if self._trial is _Trial.NONE:
+                self._no_load_s = min(self._no_load_s, found.most_latency_s)
+                self.limit = max(self.limit, self._needed())
+            if now_s - self._refused_s > REMEASURE_S:  # what the trials have shown is outdated
+                self._trial = _Trial.NONE
+                self._remeasure_at_s = -inf
+        elif self._trial is _Trial.NONE:
+            self._check_refusals(found, now_s)
+        elif found.least_latency_s > before.most_latency_s * CHANGE or found.are_missed:
+            self._try(_Trial.HALVED, before, before.limit / 2)
         else:
-            self.limit = max(target, self.limit)
+            self._try(_Trial.DOUBLED, found, self.limit * 2)
+
+    def _check_refusals(self, found: _Measurement, now_s: float) -> None:
+        """Begin a trial, unless the last one still explains why calls are refused."""
+        has_room = found.least_latency_s < self._no_load_s * (1.0 + ALPHA / 2)
+        is_slower = found.rate * CHANGE < self._peak_rate
+        is_unknown = self._remeasure_at_s == -inf
+        if found.are_missed:
+            self._try(_Trial.HALVED, found, self.limit / 2)
+        elif has_room or is_slower or is_unknown:
+            self._try(_Trial.DOUBLED, found, self.limit * 2)
+        elif now_s >= self._remeasure_at_s:
+            known_s = self._no_load_s
+            known = found._replace(least_latency_s=known_s, most_latency_s=known_s)
+            self._try(_Trial.HALVED, known, min(self.limit, self._peak_rate * known_s) / 2)
+
+    def _try(self, trial: _Trial, before: _Measurement, limit: float) -> None:
+        self._trial = trial
+        self._is_filling = trial is _Trial.DOUBLED
+        self._before = before
+        self.limit = ceil(limit)
+
+    def _settle(self, unloaded: _Measurement, peak_rate: float, now_s: float) -> None:
+        self._trial = _Trial.NONE
+        self._no_load_s = unloaded.least_latency_s
+        self._peak_rate = peak_rate
+        self._remeasure_at_s = now_s + REMEASURE_S
+        self.limit = self._needed()
+
+    def _needed(self) -> int:
+        needed = self._peak_rate * self._no_load_s * (1.0 + ALPHA)
+        return ceil(needed + 2 * sqrt(needed) + 1)  # calls do not arrive evenly

@@ -7,6 +7,7 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
+from math import inf
 
 from libevrpc.call.interception import Interceptor
 from libevrpc.clock import monotonic_s
@@ -30,6 +31,7 @@ from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.chain import ServerChain
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
+from libevrpc.server.calls.overload import DeadlineLimiter, Ending
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.own_calls import OwnCalls
 from libevrpc.server.services.methods import MethodEntry
@@ -74,6 +76,7 @@ class CallPolicy:
         self.lock = threading.Lock()
         self.gate: Callable[[MethodEntry, Callable[[str], None]], RpcError | None] | None = None
         self.callbacks = SerialThread("libevrpc-callbacks", linger_s=0.2)
+        self._limits_async = Rule.LIMITS_ASYNC_HANDLERS.holds(settings.edition)
         self._allow = read_rules("allow", settings.allow, "Stock.count=billing shop")
         self._limits = read_rules("concurrency_max", settings.concurrency_max, "Stock.count=8")
         for value in self._limits.values():
@@ -143,7 +146,7 @@ class CallPolicy:
             for each in (others if taken else ())
             if not each.internal and taken & set(patterns_of(each.service, each.method))
         ]
-        # A call in flight must release the limiter that has admitted it.
+        # A new limiter would not count the calls in flight.
         limited = list(entries)
         if not running:
             limited += namesakes
@@ -188,6 +191,11 @@ class CallPolicy:
             entry.limiter = Limiter(min(numbers))
         elif "auto" in limits:  # the duration of a stream shows nothing about the load
             entry.limiter = AutoLimiter() if entry.streams == UNARY else None
+        is_unruled = entry.limiter is None and not any(limits)
+        if self._limits_async and is_unruled and entry.is_async and entry.streams == UNARY:
+            entry.deadline_limiter = DeadlineLimiter()
+        else:
+            entry.deadline_limiter = None
 
     def admit(
         self,
@@ -196,7 +204,7 @@ class CallPolicy:
         names: tuple[str, ...],
         close: Callable[[str], None],
     ) -> RpcError | None:
-        """Return why the call of a caller with these names is refused; else it has its place."""
+        """Return why the call of a caller with these names is refused, whatever the load."""
         callers = entry.callers
         called: MethodEntry | Request = entry
         if entry.method == ANY_METHOD:  # the rules are for the method that the request names
@@ -209,26 +217,43 @@ class CallPolicy:
         offered = request.streams or UNARY
         if offered != entry.streams:
             return _mismatch_error(request, entry)
-        if self.gate is not None and (error := self.gate(entry, close)):
-            return error
-        return None if entry.limiter is None else self.acquire(entry)
+        return None if self.gate is None else self.gate(entry, close)
 
-    def acquire(self, entry: MethodEntry) -> RpcError | None:
+    def acquire(self, limiter: Limiter, entry: MethodEntry, request: Request) -> RpcError | None:
         """Take a place in a method's limiter; return the error if there is none."""
-        assert entry.limiter is not None
+        timeout_s = request.timeout_ms / 1000.0
+        if request.oneway or timeout_s <= 0.0:  # no caller would learn that it is late
+            timeout_s = inf
         with self.lock:
-            if entry.limiter.acquire():
+            if limiter.acquire(timeout_s):
                 return None
-            owner = entry.limiter.owner or entry.label
-            text = f"{owner} is at its limit of {entry.limiter.limit} calls at once"
+            text = (
+                f"{limiter.owner or entry.label} is at its limit of {limiter.limit} calls at once"
+            )
         return RpcError.from_errno(Errno.LIMIT, text)
 
-    def release(self, call: ServerCall) -> None:
-        """Free the place of a call in its method's limiter."""
-        assert call.entry.limiter is not None
-        measured = not (call.failed or call.was_postponed)
+    def release(self, limiter: Limiter, call: ServerCall) -> None:
+        """Free the place of a call in the limiter that has admitted it."""
+        missed = call.missed_deadline
+        has_run = call.started_s > 0.0 and not call.failed
+        measured = (has_run or missed) and not call.was_postponed
         with self.lock:
-            call.entry.limiter.release(call.arrived_s, monotonic_s(), measured=measured)
+            limiter.release(call.arrived_s, monotonic_s(), measured=measured, missed=missed)
+
+    def watch(self, limiter: DeadlineLimiter, call: ServerCall, has_succeeded: bool) -> None:
+        """Show the end of a call to its method's `deadline_limiter`, and turn that on or off."""
+        if not call.returnable or call.was_postponed:
+            return
+        ending = Ending.SUCCEEDED if has_succeeded else Ending.FAILED
+        if call.missed_deadline:
+            ending = Ending.MISSED
+        entry = call.entry
+        with self.lock:
+            limiter.note_end(
+                call.arrived_s, call.deadline_s - call.arrived_s, monotonic_s(), ending
+            )
+            entry.limiter = limiter if limiter.is_watching else None
+            self.update_shortcut(entry)
 
     def run_callback(self, callback: Callable[[], object]) -> None:
         """Run a callback of a call that has ended. It may block, so it must not run on a loop."""

@@ -19,6 +19,7 @@ from libevrpc.call.deadlines import Deadlines
 from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
+from libevrpc.compat import Rule
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
 from libevrpc.native import Lock, replaceable
@@ -36,6 +37,8 @@ from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import EndHooks
 from libevrpc.server.calls.history import CallHistory, Ending, Stages
 from libevrpc.server.calls.internal import Connection, check_internal
+from libevrpc.server.calls.limiter import Limiter
+from libevrpc.server.calls.overload import WATCHED, Ticket
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.postponed import Postponed
 from libevrpc.server.calls.stop_notice import StopNotice
@@ -93,12 +96,16 @@ class CallLimits:
         fitting_reply_bytes: a reply up to this length is within `body_bytes_max` in any protocol.
         timeout_max_s: the time-out of a call that asks for none, or for a longer one.
         slow_call_s: a call that takes longer is listed as slow.
+        quick_share: a call that takes more of its time-out may be a sign of overload.
+        refuses_excess: overload ends a call at once, and not at its deadline.
     """
 
     calls_max: int
     fitting_reply_bytes: int
     timeout_max_s: float
     slow_call_s: float
+    quick_share: float
+    refuses_excess: bool
 
 
 @dataclass(slots=True)
@@ -135,6 +142,8 @@ class CallHost:
             fitting_reply_bytes=self.settings.body_bytes_max - _REPLY_ROOM_BYTES_MAX,
             timeout_max_s=self.settings.call_timeout_max_s or NO_DEADLINE_S,
             slow_call_s=self.settings.slow_call_s,
+            quick_share=WATCHED,
+            refuses_excess=Rule.REFUSES_EXCESS_CALLS.holds(self.settings.edition),
         )
 
 
@@ -293,6 +302,7 @@ class TableCore:
                 type(outcome) is bytes
                 and len(outcome) <= self._limits.fitting_reply_bytes
                 and took_s <= self._limits.slow_call_s
+                and took_s < self._limits.quick_share * (call.deadline_s - call.arrived_s)
             )
             answer: Outcome | None = outcome
             if is_quick_success and call.returned_s and not call.needs_recording:
@@ -374,9 +384,38 @@ class CallTable(TableCore):
         ):
             self.refuse(request, error)
         else:
-            call = self.enter(request, entry)
-            self._equip(call, token_name)
-            host.executors.start(call)
+            self._start_if_room(request, entry, token_name)
+
+    def _start_if_room(self, request: Request, entry: MethodEntry, token_name: str) -> None:
+        """Start a call that may be made, unless its method has too many."""
+        host = self.host
+        limiter = entry.limiter  # read once: another thread may turn a `DeadlineLimiter` off
+        error = self._overload_error(request, entry)
+        if error is None and limiter is not None:
+            error = host.policy.acquire(limiter, entry, request)
+        if error is not None:
+            self.refuse(request, error)
+            return
+        call = self.enter(request, entry)
+        self._equip(call, token_name, limiter)
+        host.executors.start(call)
+
+    def _overload_error(self, request: Request, entry: MethodEntry) -> RpcError | None:
+        """Refuse the calls that have waited too long; return an error if a new one would too."""
+        now_s = self.poller.now_s
+        if not (entry.queue.misses.are_recent(now_s) and self.host.limits.refuses_excess):
+            return None
+        if (
+            entry.is_async
+            or request.oneway
+            or request.streams is not None
+            or request.timeout_ms <= 0
+        ):
+            return None
+        ticket = Ticket(None, entry.queue, self, now_s, now_s + request.timeout_ms / 1000.0)
+        if self.host.executors.admits(entry, ticket):
+            return None
+        return _overloaded(entry)
 
     def _limit_error(self, request: Request, entry: MethodEntry) -> RpcError | None:
         # Other protocols are still served, since their clients do not repeat a refused call.
@@ -401,7 +440,7 @@ class CallTable(TableCore):
         oneway_calls = 0 if postponed is None else postponed.oneway_calls
         return oneway_calls + self.host.executors.count_waiting_inline(self)
 
-    def _equip(self, call: ServerCall, token_name: str) -> None:
+    def _equip(self, call: ServerCall, token_name: str, limiter: Limiter | None) -> None:
         """Give a call what its request and its rules require beside the core's attributes."""
         request = call.request
         entry = call.entry
@@ -409,8 +448,8 @@ class CallTable(TableCore):
             call.token_name = token_name
         if self.settings.log_calls:
             call.call_log = self._log_request(request)
-        if entry.limiter is not None:
-            call.on_release = self.host.policy.release
+        if limiter is not None:
+            call.on_release = partial(self.host.policy.release, limiter)
         call.update_shortcut()
         if request.streams is not None:
             call.stream = self.owner.open_stream(request)
@@ -476,6 +515,10 @@ class CallTable(TableCore):
         try:
             outcome = call.within_limit(outcome)
             self._count_end(call, outcome)
+            if (limiter := call.entry.deadline_limiter) is not None:
+                self.host.policy.watch(limiter, call, not isinstance(outcome, RpcError))
+            if not call.started_s:
+                self.host.executors.withdraw(call)
             if call.call_log is not None:
                 _log_outcome(call.call_log, call.request, outcome)
         finally:
@@ -492,6 +535,8 @@ class CallTable(TableCore):
         started_s = call.started_s or now_s
         returned_s = call.returned_s or now_s
         stages_s = Stages(started_s - call.arrived_s, returned_s - started_s, now_s - returned_s)
+        if isinstance(outcome, RpcError):
+            call.missed_deadline = call.expired_at_caller or _is_overdue(call, outcome, now_s)
         if isinstance(outcome, _Moved):
             history.add_move()
             call.failed = True  # so that a limiter does not take its time for that of a run
@@ -578,6 +623,11 @@ class CallTable(TableCore):
         """See `CallOwner`."""
         return self.finish(call, Interruption(StatusCode.CANCELLED, "cancelled by the server"))
 
+    def skip(self, call: ServerCall) -> None:
+        """See `CallOwner`. Unless it is refused, it stays in flight until its deadline."""
+        if self.host.limits.refuses_excess:
+            self.finish(call, _overloaded(call.entry))
+
     def count_inline(self, call: ServerCall, took_s: float) -> None:
         """See `CallOwner`."""
         if runs_inline(call.entry, call.request):
@@ -623,12 +673,12 @@ class CallTable(TableCore):
             self.postponed = None
         policy = self.host.policy
         for call in postponed.take_all() if postponed else ():
-            if call.entry.limiter is not None:
-                if error := policy.acquire(call.entry):
+            if (limiter := call.entry.limiter) is not None:
+                if error := policy.acquire(limiter, call.entry, call.request):
                     self.finish(call, error)
                     call.after_run(None)
                     continue
-                call.on_release = policy.release
+                call.on_release = partial(policy.release, limiter)
             if call.request.oneway:
                 self._renew_deadline(call)
             self.host.executors.start(call)
@@ -768,18 +818,29 @@ def _log_outcome(call_log: ServerCallLog, request: Request, outcome: Outcome) ->
         call_log.on_reply(None)
 
 
+def _overloaded(entry: MethodEntry) -> RpcError:
+    text = f"{entry.label} is overloaded: waiting makes its calls miss their deadlines"
+    return RpcError.from_errno(Errno.LIMIT, text)
+
+
+def _is_overdue(call: ServerCall, error: RpcError, now_s: float) -> bool:
+    """Return True if a call ends with this error because it has used up its time here."""
+    # A caller's deadline is a little earlier than the server's, so it often arrives as a cancel.
+    is_late = now_s - call.arrived_s >= NEARLY_ALL * (call.deadline_s - call.arrived_s)
+    return is_late and (
+        isinstance(error, Interruption) or error.code is StatusCode.DEADLINE_EXCEEDED
+    )
+
+
 def _ends_in_fault(call: ServerCall, error: RpcError, now_s: float) -> bool:
     """Return True if the error with which a call ends counts against the server."""
     if error.errno == Errno.STOPPING:
         return False
     if call.was_postponed and (isinstance(error, Interruption) or not call.started_s):
         return False
-    # A caller's deadline is a little earlier than the server's, so it often arrives as a cancel.
-    overdue = now_s - call.arrived_s >= NEARLY_ALL * (call.deadline_s - call.arrived_s)
-    interrupted = isinstance(error, Interruption)
-    if overdue and (interrupted or error.code is StatusCode.DEADLINE_EXCEEDED):
+    if _is_overdue(call, error, now_s):
         return not (call.started_s and any(call.entry.streams))  # a stream may be meant to last
-    return not interrupted and is_fault(error)
+    return not isinstance(error, Interruption) and is_fault(error)
 
 
 class _CallIndex:

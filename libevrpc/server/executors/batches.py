@@ -10,7 +10,6 @@ that handler runs batches while it waits, because no other worker may be free.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import sys
@@ -19,7 +18,6 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Hashable, Sequence
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
-from itertools import islice
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -32,10 +30,11 @@ from libevrpc.net.eventloop import may_block
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.observe.throttle import Throttle
 from libevrpc.server.calls.call import ServerCall, running_call
+from libevrpc.server.calls.overload import CallQueue, Ticket
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.withheld import withheld
 from libevrpc.server.executors.turns import Turns, turns_of
-from libevrpc.server.executors.workers import WorkerPool
+from libevrpc.server.executors.workers import WorkerPool, drop_skipped
 
 if TYPE_CHECKING:
     import asyncio
@@ -73,6 +72,7 @@ class Item:
         end_wait: see `Turns.begin_wait`.
         traceback: of its exception, before any call has raised that.
         shares_error: the handler has raised that exception for several items.
+        ticket: of a served call, until its queue knows that its batch is over.
     """
 
     value: Any
@@ -85,6 +85,7 @@ class Item:
     end_wait: Callable[[], object] = bool
     traceback: TracebackType | None = None
     shares_error: bool = False
+    ticket: Ticket[Any] | None = None
 
     @property
     def ended(self) -> bool:
@@ -116,6 +117,15 @@ def _failed(batch: list[Item], error: BaseException) -> list[Any]:
     for item in batch:
         item.shares_error = len(batch) > 1
     return [error] * len(batch)
+
+
+def _note_returns(queue: CallQueue[Any], items: list[Item]) -> None:
+    """Let a queue measure the runs of items whose batch is over."""
+    now_s = monotonic_s()
+    for item in items:
+        if item.ticket is not None and item.call is not None:
+            queue.note_return(item.ticket, now_s, item.call.missed_deadline)
+            item.ticket = None
 
 
 def _resume_all(batch: list[Item], results: list[Any]) -> None:
@@ -176,6 +186,10 @@ class Batcher:
             if not group:
                 del self._groups[item.key]
 
+    def _may_run(self, item: Item) -> bool:
+        """Return False if an item that is about to join a batch is skipped."""
+        return True
+
     def _take(self, *, may_wait: bool = True) -> list[Item] | float:
         """Remove and return the next batch, or return how long it still waits for calls."""
         size_max = self.batching.size_max
@@ -186,8 +200,13 @@ class Batcher:
             if not full:
                 return min(left_s, _STOP_CHECK_S)
             key, group = full[0]
-        batch = list(islice(group, size_max))
-        for item in batch:
+        batch: list[Item] = []
+        skipped: list[Item] = []
+        for item in group:
+            if len(batch) == size_max:
+                break
+            (batch if self._may_run(item) else skipped).append(item)
+        for item in batch + skipped:
             self._remove(item)
         if group:
             self._groups[key] = self._groups.pop(key)
@@ -229,7 +248,7 @@ class WorkerBatcher(Batcher):
 
     def __init__(self, turns: Turns) -> None:
         super().__init__(turns)
-        self._calls: deque[ServerCall] = deque()  # These have not begun.
+        self._queue: CallQueue[ServerCall] = CallQueue(1)  # These calls have not begun.
         self._own: deque[Item] = deque()  # These are in no group yet. Each has a thread that waits.
         self._on_loops: set[Item] = set()  # The threads of these own calls must not block.
         self._lock = threading.Lock()
@@ -244,13 +263,43 @@ class WorkerBatcher(Batcher):
         with self._lock:
             if self._workers is None:
                 self._workers = workers
-                workers.add_side_queue(self._calls)
+                size_max = self.batching.size_max
+                self._queue = CallQueue(size_max, size_max, workers.takes_turns)
+                workers.add_side_queue(self)
             if not (self._is_submitted or workers.submit([self])):
                 return False
             self._is_submitted = True
-            self._calls.extend(calls)
+            for call in calls:
+                self._queue.add(call.ticket())
             self._arrived.notify()
         return True
+
+    @property
+    def backlog(self) -> int:
+        """See `SideQueue`."""
+        return len(self._queue.tickets)
+
+    def waiting_calls(self) -> list[ServerCall]:
+        """See `SideQueue`."""
+        with self._lock:
+            return list(self._queue.tickets)
+
+    def abandon(self) -> None:
+        """See `SideQueue`."""
+        self._queue.tickets.clear()
+
+    def withdraw(self, call: ServerCall, is_missed: bool, /) -> bool:
+        """See `SideQueue`."""
+        with self._lock:
+            return self._queue.remove(call, monotonic_s(), is_missed)
+
+    def admits(self, ticket: Ticket[Any], /) -> bool:
+        """See `WorkerPool.admits`."""
+        with self._lock:
+            stale = self._queue.take_stale(ticket.method, ticket.arrived_s)
+            is_admitted = self._queue.admits(ticket, ticket.arrived_s)
+        drop_skipped(stale)
+        return is_admitted
 
     def run(self) -> None:
         """Run batches until no call is left, or the calls of other methods wait for a worker."""
@@ -286,7 +335,7 @@ class WorkerBatcher(Batcher):
 
     def _is_idle(self) -> bool:
         """Return True if no item waits or runs. Under the lock."""
-        return not (self._has_driver or self._calls or self._own or self._groups)
+        return not (self._has_driver or self.backlog or self._own or self._groups)
 
     def _drive_apart(self, unless: Sequence[object]) -> None:
         """Do `_drive` on the thread of a handler, which may be in an `except` block.
@@ -327,7 +376,7 @@ class WorkerBatcher(Batcher):
 
     def _can_begin(self) -> bool:
         begun_max = self.batching.size_max * _BATCHES_BEGUN_MAX
-        return bool(self._calls or self._own) and self._count < begun_max
+        return bool(self.backlog or self._own) and self._count < begun_max
 
     def _run_next_batch(self) -> float:
         """Run the next batch and return 0, or return how long it still waits for calls."""
@@ -337,7 +386,12 @@ class WorkerBatcher(Batcher):
             if (item := self._begin_next()) is not None:
                 self._add(item)
                 is_full = len(self._groups[item.key]) >= size_max
-        for item in [item for group in self._groups.values() for item in group if item.ended]:
+        ended = [item for group in self._groups.values() for item in group if item.ended]
+        with self._lock:
+            _note_returns(self._queue, ended)
+            if not (is_full or self.backlog):
+                self._queue.note_idle()
+        for item in ended:
             self._remove(item)
             item.resume(item.cancel_error())
         if not self._groups:
@@ -351,21 +405,28 @@ class WorkerBatcher(Batcher):
             self._new_context(batch[0].declared).run(self._results(batch).send, None)
         except StopIteration as stop:
             results = stop.value
+        with self._lock:
+            _note_returns(self._queue, batch)
         # The calls resume outside of that block, or `stop` would be the context of their errors.
         _resume_all(batch, results)
         return 0.0
 
     def _begin_next(self) -> Item | None:
         """Run the earliest call up to its handler; return its item, if it has come so far."""
-        call = None
-        with contextlib.suppress(IndexError):  # No call waits, or it was withdrawn just now.
-            if not self._own or self._calls[0].arrived_s <= self._own[0].arrived_s:
-                call = self._calls.popleft()
-        if call is None:
-            return self._own.popleft() if self._own else None
+        skipped: list[ServerCall] = []
+        with self._lock:
+            oldest = next(iter(self._queue.tickets), None)
+            if self._own and (oldest is None or self._own[0].arrived_s < oldest.arrived_s):
+                return self._own.popleft()
+            ticket = self._queue.take(monotonic_s(), skipped)
+        drop_skipped(skipped)
+        if ticket is None:  # The last call was withdrawn just now.
+            return None
+        call = ticket.job
         resume = functools.partial(_step, call, self._new_context(self.declared), call.run_async())
         if (item := resume(None)) is not None:
             item.resume = resume
+            item.ticket = ticket
         return item
 
 
@@ -394,6 +455,8 @@ class TaskBatcher(Batcher):
         self._running: asyncio.Task[list[Any]] | None = None
         self._awaited: set[Item] = set()  # the items of that batch whose calls still wait
         self._start: asyncio.Handle | None = None
+        # The groups keep the order of the items. This queue only decides which ones are skipped.
+        self._queue: CallQueue[ServerCall] = CallQueue(self.batching.size_max)
 
     async def result_of(self, call: ServerCall | None, value: Any) -> Any:
         """Add the item of a served call, and wait for its result."""
@@ -407,6 +470,9 @@ class TaskBatcher(Batcher):
         result = asyncio.get_running_loop().create_future()
         item.resume = lambda outcome: None if result.done() else result.set_result(outcome)
         self._add(item)
+        if item.call is not None:
+            item.ticket = item.call.ticket()
+            self._queue.add(item.ticket)
         if self._running is None and (
             self._start is None or len(self._groups[item.key]) == self.batching.size_max
         ):
@@ -425,12 +491,18 @@ class TaskBatcher(Batcher):
     def _withdraw(self, item: Item) -> asyncio.Task[list[Any]] | None:
         """Forget an item. If no other call waits for its running batch, cancel and return that."""
         self._remove(item)
+        if item.call is not None:
+            self._queue.remove(item.call, monotonic_s(), item.call.missed_deadline)
         if item in self._awaited:
             self._awaited.remove(item)
             if self._running is not None and not self._awaited:
                 self._running.cancel()
                 return self._running
         return None
+
+    def _may_run(self, item: Item) -> bool:
+        """See `Batcher`. The task of a skipped call waits until it is cancelled at its deadline."""
+        return item.ticket is None or self._queue.start(item.ticket, monotonic_s())
 
     def _plan(self, delay_s: float) -> None:
         """Start a batch after the calls that are ready have added their items."""
@@ -452,6 +524,11 @@ class TaskBatcher(Batcher):
         if isinstance(batch, float):
             self._plan(batch)
             return
+        if not batch:  # The items of other keys have more time left.
+            self._plan(0.0)
+            return
+        if len(batch) < self.batching.size_max and not self._groups:
+            self._queue.note_idle()
         context = self._new_context(batch[0].declared)
         self._awaited = set(batch)
         self._running = asyncio.create_task(self._results_in_turn(batch), context=context)
@@ -469,6 +546,7 @@ class TaskBatcher(Batcher):
     def _deliver(self, batch: list[Item], task: asyncio.Task[list[Any]]) -> None:
         self._running = None
         self._awaited = set()
+        _note_returns(self._queue, batch)
         cancelled = [item.cancel_error() for item in batch if task.cancelled()]
         _resume_all(batch, cancelled or task.result())
         self._plan(0.0)

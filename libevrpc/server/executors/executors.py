@@ -20,6 +20,7 @@ from libevrpc.net.transport import Transport
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls.call import CallOwner, ServerCall
+from libevrpc.server.calls.overload import Ticket
 from libevrpc.server.executors.workers import HAS_GIL, Job, WorkerPool
 from libevrpc.server.services.methods import MethodEntry
 from libevrpc.system import system
@@ -134,8 +135,12 @@ class Executors:
         self._loop.call_after_turns(self.end_turn)
 
     def withdraw(self, call: ServerCall) -> bool:
-        """See `WorkerPool.withdraw`."""
-        return self._workers.withdraw(call)
+        """See `WorkerPool.withdraw`. Any thread."""
+        return self._workers.withdraw(call, call.missed_deadline)
+
+    def admits(self, entry: MethodEntry, ticket: Ticket[Any]) -> bool:
+        """See `WorkerPool.admits`. The method is not async."""
+        return (entry.batcher or self._workers).admits(ticket)
 
     def uncork_after_calls(self, transport: Transport) -> None:
         """Uncork a transport once the calls have run that this thread runs next."""
@@ -371,10 +376,11 @@ def _submit(start: Callable[[list[ServerCall]], bool], batch: list[ServerCall], 
 
     Clients repeat calls that fail so.
     """
-    calls = batch.copy()  # if memory runs out up to here, the batch is left for the next turn
-    batch.clear()
+    # A call may have ended in the turn that has read it, as after a link has stalled.
+    calls = [call for call in batch if call.number in call.owner.in_flight]
+    batch.clear()  # if memory runs out before this, the batch is left for the next turn
     try:
-        if start(calls):
+        if not calls or start(calls):
             return
     except BaseException as exc:  # such as MemoryError: it is unknown which calls will run
         for call in calls:

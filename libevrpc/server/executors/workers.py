@@ -15,17 +15,17 @@ the same reason, a worker that runs a loop is recalled for such a caller's next 
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import threading
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
 from typing import Any, Protocol
 
 from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock
 from libevrpc.observe.failures import get_logger, log_failure
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.overload import CallQueue, MethodQueue, Ticket
 
 log = get_logger(__name__)
 
@@ -64,24 +64,54 @@ class Handover(Job, Protocol):
         """Have the worker give the loop back soon."""
 
 
+class SideQueue(Protocol):
+    """The calls that wait for the batches of a plain method. Thread-safe."""
+
+    @property
+    def backlog(self) -> int:
+        """Their number."""
+
+    def waiting_calls(self) -> list[ServerCall]:
+        """Return them, the oldest first."""
+
+    def withdraw(self, job: Any, is_missed: bool, /) -> bool:
+        """See `WorkerPool`."""
+
+    def abandon(self) -> None:
+        """Leave them to the parent process. In a forked child."""
+
+
+def drop_skipped(jobs: Iterable[object]) -> None:
+    """Pass the calls that a `CallQueue` has dropped to their tables. Not under its lock."""
+    for call in jobs:
+        assert isinstance(call, ServerCall)  # no other job has a deadline
+        call.owner.skip(call)
+
+
 class WorkerPool:
-    """Threads that run jobs in the order in which they came. Thread-safe.
+    """Threads that run the jobs of one `CallQueue`. Thread-safe.
 
     Args:
         size: most threads; each is started when needed and then stays.
         queue_max: most calls that may wait; see `has_room`.
+        takes_turns: see `CallQueue`.
 
     Attributes:
+        takes_turns: the argument.
         on_busy: gets the number of busy workers after each change, under the lock.
     """
 
-    def __init__(self, size: int, queue_max: int) -> None:
+    def __init__(self, size: int, queue_max: int, takes_turns: bool = False) -> None:
+        self.takes_turns = takes_turns
         self._size = size
         self._queue_max = queue_max
         # Not `threading.Lock`: its `__exit__` allocates, and leaves it locked if that fails.
         self._lock = Lock()
-        self._jobs: deque[Job] = deque()
-        self._side_queues: tuple[deque[Any], ...] = ()
+        self._queue: CallQueue[Job] = CallQueue(size, takes_turns=takes_turns)
+        self._jobs = self._queue.tickets
+        self._other_jobs = MethodQueue()  # for those that are no calls
+        self._started: dict[object, Ticket[Job]] = {}  # by worker, until the queue has their return
+        self._side_queues: tuple[SideQueue, ...] = ()
         self._idle: list[Callable[[], object]] = []  # each wakes a worker
         self._handovers: dict[Handover, None] = {}  # the jobs whose workers run a loop now
         self._threads: list[threading.Thread] = []
@@ -100,17 +130,17 @@ class WorkerPool:
     @property
     def backlog(self) -> int:
         """Calls that wait for a worker."""
-        return len(self._jobs) + sum(map(len, self._side_queues))
+        return len(self._jobs) + sum(queue.backlog for queue in self._side_queues)
 
     @property
     def has_jobs(self) -> bool:
         """True if jobs wait that any worker could take."""
         return bool(self._jobs)
 
-    def add_side_queue(self, calls: deque[Any]) -> None:
+    def add_side_queue(self, queue: SideQueue) -> None:
         """Count the calls that wait for a batch as waiting here; their own job takes them."""
         with self._lock:
-            self._side_queues += (calls,)
+            self._side_queues += (queue,)
 
     @property
     def threads(self) -> int:
@@ -135,7 +165,11 @@ class WorkerPool:
         with self._lock:
             if self._stopping:
                 return False
-            self._jobs.extend(jobs)
+            for job in jobs:
+                if isinstance(job, ServerCall):
+                    self._queue.add(job.ticket())
+                else:
+                    self._queue.add(Ticket(job, self._other_jobs))
             self._queued_s = monotonic_s()
             if len(self._jobs) > 1:
                 self.note_overlap()
@@ -209,28 +243,37 @@ class WorkerPool:
                     self.on_busy(self._busy)
                 self._last_slow = overdue or handover
                 self._searching = False
-            with contextlib.suppress(ValueError):  # a worker has taken it
-                self._jobs.remove(handover)
+            self._queue.remove(handover, self._counted_s)  # unless a worker has taken it
 
     # -- the end ------------------------------------------------------------------------
 
     def snapshot(self) -> tuple[list[Job], list[Job]]:
         """Return the latest job of each worker that is awake, and the jobs that wait."""
-        with self._lock:  # workers take jobs without it, so both are copied in one step each
-            taken = self._taken.copy()
-            waiting = self._jobs.copy()
-            for calls in self._side_queues:
-                waiting += calls.copy()
-        return [job for job in taken.values() if job is not None], list(waiting)
+        with self._lock:
+            taken = [job for job in self._taken.values() if job is not None]
+            waiting = list(self._jobs)
+        for queue in self._side_queues:
+            waiting += queue.waiting_calls()
+        return taken, waiting
 
-    def withdraw(self, job: Job) -> bool:
-        """Remove a job from the queue, so that it never runs; return False if it is not there."""
-        for jobs in (self._jobs, *self._side_queues):
-            # This is atomic, like the `popleft` of a worker.
-            with contextlib.suppress(ValueError), self._lock:
-                jobs.remove(job)
+    def withdraw(self, job: Job, is_missed: bool = False, /) -> bool:
+        """Remove a job so that it never runs; return False if it does not wait here.
+
+        Args:
+            is_missed: see `CallQueue.remove`.
+        """
+        with self._lock:
+            if self._queue.remove(job, monotonic_s(), is_missed):
                 return True
-        return False
+        return any(queue.withdraw(job, is_missed) for queue in self._side_queues)
+
+    def admits(self, ticket: Ticket[Any], /) -> bool:
+        """Drop the stale calls of a method; return False if its new call is to be refused."""
+        with self._lock:
+            stale = self._queue.take_stale(ticket.method, ticket.arrived_s)
+            is_admitted = self._queue.admits(ticket, ticket.arrived_s)
+        drop_skipped(stale)
+        return is_admitted
 
     def stop(self, timeout_s: float | None = None) -> None:
         """Run what is queued, then end the threads. May be called again.
@@ -255,8 +298,9 @@ class WorkerPool:
         except perhaps the one that forked.
         """
         self._lock = Lock()  # its holder may be in the parent
-        for jobs in (self._jobs, *self._side_queues):
-            jobs.clear()
+        self._jobs.clear()
+        for queue in self._side_queues:
+            queue.abandon()
         self.on_busy = None
         self._stopping = True
 
@@ -361,29 +405,48 @@ class WorkerPool:
                 log_failure(log, "worker failed outside of a handler")
 
     def _run_queued(self, worker: object) -> None:
-        """Run jobs until the queue is empty; fast ones without the lock."""
-        jobs = self._jobs
-        while jobs:
-            try:
-                job = jobs.popleft()
-            except IndexError:  # another worker has taken the last one
-                return
-            self._taken[worker] = job
-            self._progressed = True
-            if job.fast:
-                job.run()
-                continue
+        """Run jobs until the queue is empty."""
+        skipped: list[Job] = []
+        while True:
+            job = None
+            wake = None
             try:
                 with self._lock:
-                    self._running_fast.discard(worker)
-                    self._last_slow = job
-                    wake = None if self._is_lone() else self._next_wakeup()
+                    now_s = monotonic_s()
+                    self._note_return(worker, now_s)
+                    if (ticket := self._queue.take(now_s, skipped)) is None:
+                        return
+                    job = ticket.job
+                    wake = self._note_start(worker, ticket)
                 if wake is not None:
                     wake()
-            finally:  # the job has left the queue, so no other worker would run it
-                job.run()
-            with self._lock:
-                self._running_fast.add(worker)
-                last: Job | None = self._last_slow
-                if last is job or (last is not None and last.returned_s):
-                    self._last_slow = None
+            finally:  # these jobs have left the queue, so no other worker would find them
+                if skipped:
+                    drop_skipped(skipped)
+                    skipped.clear()
+                if job is not None:
+                    job.run()
+
+    def _note_start(self, worker: object, ticket: Ticket[Job]) -> Callable[[], object] | None:
+        """Give a worker its job; return what wakes another one for those that wait. Locked."""
+        job = ticket.job
+        self._started[worker] = ticket
+        self._taken[worker] = job
+        self._progressed = True
+        if job.fast:
+            return None
+        self._running_fast.discard(worker)
+        self._last_slow = job
+        return None if self._is_lone() else self._next_wakeup()
+
+    def _note_return(self, worker: object, now_s: float) -> None:
+        """Note that a worker is done with its job, if it has had one. Locked."""
+        if (ticket := self._started.pop(worker, None)) is None:
+            return
+        job = ticket.job
+        self._queue.note_return(ticket, now_s, isinstance(job, ServerCall) and job.missed_deadline)
+        if worker not in self._running_fast:
+            self._running_fast.add(worker)
+            last = self._last_slow
+            if last is job or (last is not None and last.returned_s):
+                self._last_slow = None

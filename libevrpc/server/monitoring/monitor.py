@@ -15,6 +15,8 @@ from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.protocols.http.report import Report, Table, render
 from libevrpc.server.calls.history import PastCall
+from libevrpc.server.calls.limiter import Limiter
+from libevrpc.server.calls.overload import DeadlineLimiter
 from libevrpc.server.membership.registration import Standing
 from libevrpc.server.monitoring.figures import Figures, MethodFigures, ProcessRow
 from libevrpc.server.monitoring.statistics import ServerStatistics
@@ -66,7 +68,7 @@ class Monitor:
                 "inline" if each.inline else "asyncio" if each.is_async else "workers",
                 each.calls,
                 running[each],
-                each.limiter.limit if each.limiter else None,
+                _limit_of(each.limiter),
                 list(each.latency.counts),
                 each.latency.sum_s,
             )
@@ -203,6 +205,12 @@ class Monitor:
         yield single("server_calls_moved_total", "Calls sent to an idle process", counts.moved)
         yield single("server_worker_threads", "Workers started", counts.worker_threads)
         yield single("server_worker_busy_seconds_total", "Time in calls", counts.worker_busy_s)
+
+
+def _limit_of(limiter: Limiter | None) -> int | None:
+    """Return the limit in force. A `DeadlineLimiter` that only watches has none."""
+    is_watching = isinstance(limiter, DeadlineLimiter) and not limiter.limit
+    return None if limiter is None or is_watching else limiter.limit
 
 
 def _latency_ms(latency: Histogram) -> list[float | None]:

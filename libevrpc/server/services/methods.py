@@ -14,6 +14,7 @@ from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.engine import ANY_METHOD, NOT_FOUND, MissingMethod, ObjectShape
 from libevrpc.protocols.events import BOTH_STREAMS, UNARY, Streams
 from libevrpc.server.calls.limiter import Limiter
+from libevrpc.server.calls.overload import DeadlineLimiter, MethodQueue
 from libevrpc.server.services.handler_times import HandlerTimes, MethodStatistics
 
 END_OF_STREAM = object()
@@ -48,6 +49,8 @@ class MethodEntry:
         batcher: the `Batcher` of a handler that is batched.
         callers: identities that may call it; None: all.
         limiter: of its calls at once.
+        deadline_limiter: of an async method without a rule; it is the `limiter` while it watches.
+        queue: its part of the queue for workers or batches, under the lock of that queue.
         needs_admission_checks: its requests cannot skip `CallTable.screen`; see `shortcuts`.
         fast: a run takes less time than waking another worker.
         unremarkable_s: a shorter run changes nothing, so it need not be `measured`.
@@ -67,6 +70,7 @@ class MethodEntry:
         "batcher",
         "callers",
         "calls",
+        "deadline_limiter",
         "declared",
         "declared_kinds",
         "decode",
@@ -80,6 +84,7 @@ class MethodEntry:
         "limiter",
         "method",
         "needs_admission_checks",
+        "queue",
         "service",
         "shape",
         "streams",
@@ -121,6 +126,8 @@ class MethodEntry:
         self.batcher = batcher
         self.callers: frozenset[str] | None = None
         self.limiter: Limiter | None = None
+        self.deadline_limiter: DeadlineLimiter | None = None
+        self.queue = MethodQueue()
         self.needs_admission_checks = True  # until `CallPolicy.update_shortcut` finds no rule
         self.internal = self.fast = self.admits_certificates = False
         self.times, self.latency, self.warnings = HandlerTimes(handler), Histogram(), Throttle()

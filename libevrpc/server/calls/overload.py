@@ -1,0 +1,554 @@
+"""What a server does with more calls than it can finish in time. Pure; the caller holds a lock.
+
+`CallQueue` orders the calls that wait for a worker or a batch, and finds their excess.
+`DeadlineLimiter` does the latter for an async method, whose calls wait inside its handler.
+The traffic simulator runs the same queue. docs/reference/overload.md states the rules for users.
+
+A *time-out* is the whole time that a call had when it arrived. Most thresholds are shares of it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from math import ceil, inf
+from statistics import median_low
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from libevrpc.server.calls.limiter import Limiter
+
+AnyJob = TypeVar("AnyJob")
+
+SIMILAR = 1.25
+"""Time-outs within this factor count as equal. A retry has a little less time than a first try."""
+LONG_WAIT = 0.1
+"""A call that has waited for this share of its time-out may be late because of that wait."""
+ALLOWED_WAIT = 0.15
+"""Under overload, a server that refuses calls keeps their waits at about this share."""
+MARGIN = 0.2
+"""The share of its time-out that a call needs beside its run. It covers runs that are longer than
+usual, and the way to the server and back, which the server's deadline does not include."""
+TERM_MAX = 8
+"""A miss has its effect for as long as the overload has lasted, from one to so many time-outs."""
+RUN_WEIGHT = 1 / 32
+"""The weight of the newest run in a method's estimates."""
+RUNS_TO_PREDICT = 10
+"""With fewer runs in its estimates, a call counts as missed only when it has ended."""
+RUNS_EXPIRE = 4
+"""The estimates are void once no run has ended for so many time-outs."""
+RESERVE_CALLS = 2
+"""So many calls beyond the next start may always wait, since calls do not arrive evenly."""
+STALE_PER_ARRIVAL = 8
+"""Most old calls that are refused in favour of a new one. Without new calls, the old ones run."""
+
+
+# -- calls that wait for a worker or a batch ----------------------------------------------------
+
+
+class RunTimes:
+    """Estimates how long the runs of a method take, from the latest ones.
+
+    Attributes:
+        count: the runs, each by its weight.
+    """
+
+    __slots__ = ("_squares", "_sum_s", "_valid_until_s", "count")
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget all runs."""
+        self.count = 0.0
+        self._sum_s = 0.0
+        self._squares = 0.0
+        self._valid_until_s = -inf
+
+    def add(self, run_s: float, timeout_s: float, now_s: float) -> None:
+        """Count a run."""
+        kept = 1.0 - RUN_WEIGHT if now_s < self._valid_until_s else 0.0
+        self.count = self.count * kept + 1.0
+        self._sum_s = self._sum_s * kept + run_s
+        self._squares = self._squares * kept + run_s * run_s
+        self._valid_until_s = now_s + RUNS_EXPIRE * timeout_s
+
+    def mean_s(self, now_s: float) -> float:
+        """Return the mean run, or 0 if it is unknown."""
+        return self._sum_s / self.count if now_s < self._valid_until_s else 0.0
+
+    def costly_s(self, now_s: float) -> float:
+        """Return the run in which workers spend their time, or 0 if it is unknown.
+
+        This mean weights each run by its length. If calls take either 1 ms or 2 s, it is 2 s: a
+        long call that starts too late wastes far more than a short one could gain.
+        """
+        return self._squares / self._sum_s if self.mean_s(now_s) else 0.0
+
+
+class Misses:
+    """Remembers that waiting has made calls miss their deadlines.
+
+    A miss counts only for calls with about as much time as the missed one had, or less. So the
+    short deadlines of one caller cost no other caller a call.
+    """
+
+    __slots__ = ("_first_s", "_timeout_s", "_until_s")
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget the misses, because no call waits any more."""
+        self._timeout_s = 0.0
+        self._first_s = 0.0
+        self._until_s = -inf
+
+    def add(self, timeout_s: float, now_s: float) -> None:
+        """Count the miss of a call that had this time-out."""
+        if timeout_s * SIMILAR < self._timeout_s:
+            if now_s < self._until_s:
+                return
+            self.clear()
+        if not self._timeout_s:
+            self._first_s = now_s
+        self._timeout_s = max(self._timeout_s, timeout_s)
+        self._until_s = now_s + min(max(now_s - self._first_s, timeout_s), TERM_MAX * timeout_s)
+
+    def concern(self, timeout_s: float) -> bool:
+        """Return True if calls with this time-out have been missed."""
+        return timeout_s <= self._timeout_s * SIMILAR
+
+    def are_recent(self, now_s: float) -> bool:
+        """Return True while the last miss has its effect.
+
+        Callers that each wait for their reply can keep a queue for ever, and still all be answered
+        in time. One miss must not cost them calls from then on.
+        """
+        return now_s < self._until_s
+
+
+@dataclass(slots=True, eq=False)
+class MethodQueue:
+    """What one `CallQueue` keeps for a method.
+
+    Attributes:
+        waiting: its jobs, oldest first.
+        by_caller: the same by their callers, in the order of their turns.
+        running: its jobs that have a worker.
+        used_s: the time that its jobs have had workers, on the scale of all methods.
+    """
+
+    runs: RunTimes = field(default_factory=RunTimes)
+    misses: Misses = field(default_factory=Misses)
+    waiting: OrderedDict[Any, None] = field(default_factory=OrderedDict)
+    by_caller: OrderedDict[object, OrderedDict[Any, None]] = field(default_factory=OrderedDict)
+    running: int = 0
+    used_s: float = 0.0
+
+
+@dataclass(slots=True, eq=False)
+class Ticket(Generic[AnyJob]):
+    """The place of a job in a queue.
+
+    Attributes:
+        caller: its connection.
+        deadline_s: infinite for a job that must never be skipped or refused.
+    """
+
+    job: AnyJob
+    method: MethodQueue
+    caller: object = None
+    arrived_s: float = 0.0
+    deadline_s: float = inf
+    started_s: float = 0.0
+
+    @property
+    def timeout_s(self) -> float:
+        """All the time that its call had."""
+        return self.deadline_s - self.arrived_s
+
+    def has_waited_long(self, now_s: float) -> bool:
+        """Return True if it has waited for `LONG_WAIT` by this time; False without a deadline."""
+        return now_s - self.arrived_s >= LONG_WAIT * (self.deadline_s - self.arrived_s)
+
+
+class CallQueue(Generic[AnyJob]):
+    """The jobs that wait for workers, or for the batches of one method.
+
+    It drops nothing before waiting has made a call miss its deadline, and forgets that miss when a
+    worker finds no job. So a burst that can finish in time loses nothing.
+
+    Args:
+        places: how many jobs can run at once.
+        starts_together: how many of them start at the same instant, as a batch does.
+        takes_turns: methods and callers take turns. Otherwise all jobs start in their order.
+
+    Attributes:
+        tickets: of the waiting jobs, oldest first. Others only read it.
+    """
+
+    def __init__(self, places: int, starts_together: int = 1, takes_turns: bool = False) -> None:
+        self.tickets: OrderedDict[AnyJob, Ticket[AnyJob]] = OrderedDict()
+        self._places = places
+        self._reserve = starts_together + RESERVE_CALLS
+        self._takes_turns = takes_turns
+        self._methods: dict[MethodQueue, None] = {}  # those with waiting jobs
+        self._misses = Misses()  # of any method
+        self._used_s = 0.0  # of the method that had the last turn
+        self._last_deadline_s = -inf
+        self._probe: Ticket[AnyJob] | None = None  # see `_is_bound_to_miss`
+
+    def add(self, ticket: Ticket[AnyJob]) -> None:
+        """Let a job wait."""
+        job = ticket.job
+        method = ticket.method
+        if not method.waiting:  # a method saves no turns up while it has no calls
+            method.used_s = max(method.used_s, self._used_s)
+        if self._takes_turns:
+            if (of_caller := method.by_caller.get(ticket.caller)) is None:
+                method.by_caller[ticket.caller] = OrderedDict({job: None})
+            else:
+                of_caller[job] = None
+        method.waiting[job] = None
+        self._methods[method] = None
+        if self._last_deadline_s < ticket.deadline_s < inf:
+            self._last_deadline_s = ticket.deadline_s
+        self.tickets[job] = ticket
+
+    def remove(self, job: AnyJob, now_s: float, is_missed: bool = False) -> bool:
+        """Remove a job that will not run; return False if it does not wait here.
+
+        Args:
+            is_missed: its call has ended because of its deadline.
+        """
+        if (ticket := self.tickets.get(job)) is None:
+            return False
+        if is_missed and ticket.deadline_s < inf:
+            self._add_miss(ticket, now_s)
+        self._remove(ticket)
+        return True
+
+    def take(self, now_s: float, skipped: list[AnyJob]) -> Ticket[AnyJob] | None:
+        """Start the next job that has enough time left; add those before it to `skipped`."""
+        while self.tickets:
+            ticket = self._next_in_turn() if self._takes_turns else self._oldest()
+            if self.start(ticket, now_s):
+                return ticket
+            skipped.append(ticket.job)
+        self.note_idle()
+        return None
+
+    def start(self, ticket: Ticket[AnyJob], now_s: float) -> bool:
+        """Take a job out of the queue to run it; return False if it is skipped instead."""
+        method = ticket.method
+        if len(self.tickets) > 1 and ticket.has_waited_long(now_s):
+            if not self._misses.concern(ticket.timeout_s):
+                if self._is_bound_to_miss(ticket, now_s):
+                    self._add_miss(ticket, now_s)
+                    self._probe = ticket
+            elif self._is_too_late(ticket, now_s):
+                self._remove(ticket)
+                return False
+        ticket.started_s = now_s
+        method.running += 1
+        self._used_s = method.used_s
+        if self._takes_turns:
+            method.by_caller.move_to_end(ticket.caller)
+        self._remove(ticket)
+        if not method.waiting:
+            method.misses.clear()
+        return True
+
+    def note_idle(self) -> None:
+        """Note that a worker has found no job, or a batch has room to spare."""
+        self._misses.clear()
+        self._last_deadline_s = -inf
+
+    def note_return(self, ticket: Ticket[AnyJob], now_s: float, is_missed: bool) -> None:
+        """Note that the run of a started job is over; see `remove`."""
+        method = ticket.method
+        method.running -= 1
+        run_s = now_s - ticket.started_s
+        method.used_s += run_s
+        timeout_s = ticket.timeout_s
+        if ticket is self._probe:
+            self._probe = None
+            if run_s < method.runs.mean_s(now_s) / 2 and not is_missed:  # the runs have changed
+                self._misses.clear()
+                method.misses.clear()
+                method.runs.clear()
+        # A run that takes all the time would also have been late without a wait. It predicts
+        # nothing either: after a dependency has hung, the calls that follow may be quick.
+        if not run_s < timeout_s < inf:
+            return
+        method.runs.add(run_s, timeout_s, now_s)
+        is_late = is_missed or now_s > ticket.deadline_s
+        if is_late and ticket.has_waited_long(ticket.started_s):
+            self._add_miss(ticket, now_s)
+
+    # -- early refusals -----------------------------------------------------------------
+
+    def take_stale(self, method: MethodQueue, now_s: float) -> list[AnyJob]:
+        """Remove and return calls that have waited far too long, because a new one has come.
+
+        They are left from before the first miss, or the workers hang. After a peak of the load,
+        they would keep all later calls waiting for many times their own number.
+        """
+        stale: list[AnyJob] = []
+        while method.waiting and len(stale) < STALE_PER_ARRIVAL:
+            ticket = self.tickets[next(iter(method.waiting))]
+            if now_s - ticket.arrived_s <= 2.0 * self._allowed_wait_s(ticket, now_s):
+                break
+            stale.append(ticket.job)
+            self._remove(ticket)
+        return stale
+
+    def admits(self, ticket: Ticket[AnyJob], now_s: float) -> bool:
+        """Return False if a new call is in excess, and had better go to another server."""
+        method = ticket.method
+        ahead = len(method.waiting)
+        if self._takes_turns:
+            turns = len(method.by_caller.get(ticket.caller, ())) + 1
+            ahead = min(ahead, turns * len(method.by_caller))
+        wait_s = ahead * method.runs.mean_s(now_s) / self._places
+        return ahead <= self._reserve or wait_s <= self._allowed_wait_s(ticket, now_s)
+
+    def _allowed_wait_s(self, ticket: Ticket[AnyJob], now_s: float) -> float:
+        """Return how long a call may wait; infinity unless its method is overloaded."""
+        misses = ticket.method.misses
+        if not (misses.are_recent(now_s) and misses.concern(ticket.timeout_s)):
+            return inf
+        run_s = max((each.runs.costly_s(now_s) for each in self._methods), default=0.0)
+        return max(ALLOWED_WAIT * ticket.timeout_s, self._reserve * run_s / self._places)
+
+    # -- inside -------------------------------------------------------------------------
+
+    def _oldest(self) -> Ticket[AnyJob]:
+        return next(iter(self.tickets.values()))
+
+    def _next_in_turn(self) -> Ticket[AnyJob]:
+        """Choose the method with the fewest workers, and of its callers the one whose turn it is.
+
+        Turns by the number of calls would let a quick method start no more calls than a slow one.
+        """
+        if len(self.tickets) == 1:
+            return self._oldest()
+        method = min(self._methods, key=lambda each: (each.running, each.used_s))
+        of_caller = next(iter(method.by_caller.values()))
+        return self.tickets[next(iter(of_caller))]
+
+    def _is_bound_to_miss(self, ticket: Ticket[AnyJob], now_s: float) -> bool:
+        """Return True if this call lacks the time for a mean run, as will even the newest one.
+
+        Its miss would show only after its run, and until then all workers would start calls that
+        are late. So it counts at once. The call still runs, and may prove the estimate wrong.
+        """
+        runs = ticket.method.runs
+        if runs.count < RUNS_TO_PREDICT or now_s + runs.mean_s(now_s) < ticket.deadline_s:
+            return False
+        return now_s + self._backlog_s(now_s) > self._last_deadline_s
+
+    def _is_too_late(self, ticket: Ticket[AnyJob], now_s: float) -> bool:
+        """Return True if a call has too little time left, and others can use its worker."""
+        runs = ticket.method.runs
+        run_s = runs.costly_s(now_s)
+        spare_s = ticket.deadline_s - now_s - run_s
+        margin_s = MARGIN * ticket.timeout_s if self._misses.are_recent(now_s) else 0.0
+        has_better_call = now_s + run_s < self._last_deadline_s
+        if spare_s >= margin_s or not has_better_call:
+            return False
+        # The other calls must keep the workers busy for as long as this one could still start.
+        if self._backlog_s(now_s) - runs.mean_s(now_s) / self._places < spare_s:
+            return False
+        if spare_s < 0.0:  # Only such a call shows that the overload goes on.
+            self._add_miss(ticket, now_s)
+        return True
+
+    def _backlog_s(self, now_s: float) -> float:
+        """Estimate how long the waiting jobs will keep all places busy."""
+        work_s = sum(len(each.waiting) * each.runs.mean_s(now_s) for each in self._methods)
+        return work_s / self._places
+
+    def _add_miss(self, ticket: Ticket[AnyJob], now_s: float) -> None:
+        self._misses.add(ticket.timeout_s, now_s)
+        ticket.method.misses.add(ticket.timeout_s, now_s)
+
+    def _remove(self, ticket: Ticket[AnyJob]) -> None:
+        job = ticket.job
+        method = ticket.method
+        del self.tickets[job]
+        del method.waiting[job]
+        if not method.waiting:
+            del self._methods[method]
+        if self._takes_turns:
+            of_caller = method.by_caller[ticket.caller]
+            del of_caller[job]
+            if not of_caller:
+                del method.by_caller[ticket.caller]
+
+
+# -- calls that wait inside an async handler ----------------------------------------------------
+
+WATCHED = 0.25
+"""A method is watched from the end of a call that has taken this share of its time-out."""
+WINDOW = 0.1
+"""A window of measurement lasts at least this share of the time-out."""
+LIMITED_WINDOW = 0.5
+"""The same under a limit. Calls may end in bursts, and too high a rate would make all late."""
+WINDOW_CALLS = 10
+"""A window also has at least so many calls."""
+WINDOWS_EXPIRE = 3
+"""Windows are forgotten after so many time-outs. So is a limit that has refused no call."""
+RISE = 0.1
+"""Calls pile up if all of a window have taken longer than the median of an earlier one, by this
+share of the time-out, and at least `SLOW`. Calls that are slow by nature do not rise together."""
+SLOW = 0.55
+DOOMED = 0.95
+"""The limit begins when a new call is expected to take this share of the time-out."""
+TREND = 0.4
+"""The rise of the latency is measured over this share of the time-out."""
+TARGET = 0.6
+"""A lowered limit admits as many calls as finish within this share of the time-out."""
+CEILING = 0.7
+"""The limit rises while calls take less than this share."""
+LIMIT_MIN = 2
+
+
+class Ending(Enum):
+    """How a call has ended."""
+
+    SUCCEEDED = auto()
+    FAILED = auto()
+    MISSED = auto()  # because of its deadline
+
+
+@dataclass(slots=True)
+class _Window:
+    """The calls that have ended since `began_s`. `finished` are those that were not missed."""
+
+    began_s: float
+    latencies_s: list[float] = field(default_factory=list)
+    timeouts_s: list[float] = field(default_factory=list)
+    finished: int = 0
+
+
+class _PastWindow(NamedTuple):
+    began_s: float
+    ended_s: float
+    latency_s: float  # the median
+    finished: int
+
+
+class DeadlineLimiter(Limiter):
+    """Limits an async method only while its calls pile up, as they do at a pool of connections.
+
+    The server cannot skip such calls, since they have begun. If it waited for the first miss, all
+    calls in flight would be late too. So the limit begins when new calls would be late: by the
+    trend of the latency, and by the number of calls in flight and the rate at which they finish.
+
+    Attributes:
+        limit: 0 while there is none.
+        is_watching: new calls have to `acquire` a place. The others may bypass this object, unless
+            they take `WATCHED` of their time-out.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(0)
+        self._reset()
+
+    def _reset(self) -> None:
+        self.limit = 0
+        self.is_watching = False
+        self._timeout_s = inf  # of the calls for which the limit was found
+        self._lowered_s = -inf
+        self._refused_s = -inf
+        self._was_slow = False  # the last window exceeded `CEILING`, but had no miss
+        self._window: _Window | None = None
+        self._past: deque[_PastWindow] = deque()
+
+    def acquire(self, timeout_s: float = inf) -> bool:
+        """See `Limiter`. A call with a longer time-out can wait for more of the others."""
+        if self.limit and self.in_flight >= self.limit * max(1.0, timeout_s / self._timeout_s):
+            self._refused = True
+            return False
+        self.in_flight += 1
+        return True
+
+    def note_end(self, arrived_s: float, timeout_s: float, now_s: float, ending: Ending) -> None:
+        """Count a call that has ended, and set the limit at the end of a window."""
+        latency_s = now_s - arrived_s
+        if latency_s < WATCHED * timeout_s:
+            if ending is not Ending.SUCCEEDED:  # it may have failed before it had to wait
+                return
+            if not self.limit:
+                self._reset()
+                return
+        self.is_watching = True
+        if arrived_s < self._lowered_s:
+            return
+        if (window := self._window) is None:
+            self._window = _Window(now_s)
+            return
+        window.latencies_s.append(latency_s)
+        window.timeouts_s.append(timeout_s)
+        window.finished += ending is not Ending.MISSED
+        calls_min = min(WINDOW_CALLS, 2 * self.limit or WINDOW_CALLS)
+        span_min_s = (LIMITED_WINDOW if self.limit else WINDOW) * timeout_s
+        if len(window.latencies_s) < calls_min or now_s - window.began_s < span_min_s:
+            return
+        self._window = _Window(now_s)
+        if self.limit:
+            self._adjust(window, now_s)
+        else:
+            self._watch(window, now_s)
+
+    def _watch(self, window: _Window, now_s: float) -> None:
+        """Begin to limit if calls pile up, and two estimates agree that new ones would be late."""
+        timeout_s = median_low(window.timeouts_s)
+        latency_s = median_low(window.latencies_s)
+        past = self._past
+        while len(past) > 1 and past[0].ended_s < now_s - WINDOWS_EXPIRE * timeout_s:
+            past.popleft()
+        past.append(_PastWindow(window.began_s, now_s, latency_s, window.finished))
+        lowest_s = min(each.latency_s for each in past)
+        if min(window.latencies_s) < max(SLOW * timeout_s, lowest_s + RISE * timeout_s):
+            return
+        older = (each for each in reversed(past) if each.ended_s <= now_s - TREND * timeout_s)
+        if (earlier := next(older, None)) is None:
+            return
+        late_s = DOOMED * timeout_s
+        rate = sum(each.finished for each in past) / (now_s - past[0].began_s)
+        is_late_by_number = self.in_flight > rate * late_s
+        slope = (latency_s - earlier.latency_s) / (now_s - earlier.ended_s)
+        is_late_by_trend = latency_s + slope * late_s > late_s
+        if is_late_by_number and is_late_by_trend:
+            self._timeout_s = timeout_s
+            self._refused_s = now_s
+            self._lower(rate * TARGET * timeout_s, now_s)
+
+    def _adjust(self, window: _Window, now_s: float) -> None:
+        """Follow the rate of the method, or end a limit that is of no use."""
+        timeout_s = self._timeout_s
+        if self._refused:
+            self._refused = False
+            self._refused_s = now_s
+        latency_s = median_low(window.latencies_s)
+        rate = window.finished / (now_s - window.began_s)
+        is_slow = latency_s > CEILING * timeout_s
+        is_slow_in_time = is_slow and window.finished == len(window.latencies_s)
+        is_slow_by_nature = is_slow_in_time and self._was_slow  # a lower limit has not helped
+        self._was_slow = is_slow_in_time
+        is_unused = now_s - self._refused_s > WINDOWS_EXPIRE * timeout_s
+        if is_slow_by_nature or is_unused or latency_s < WATCHED * timeout_s:
+            self._reset()
+        elif is_slow:
+            self._lower(min(self.limit, max(rate * TARGET * timeout_s, self.limit / 2)), now_s)
+        else:
+            self.limit = max(self.limit, ceil(rate * CEILING * timeout_s))
+
+    def _lower(self, limit: float, now_s: float) -> None:
+        """Set the limit, and measure only the calls that it admits."""
+        self.limit = max(LIMIT_MIN, ceil(limit))
+        self._lowered_s = now_s
+        self._window = None
