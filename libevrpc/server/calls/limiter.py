@@ -12,17 +12,18 @@ FIRST_LIMIT = 40
 ALPHA = 0.3
 """Share by which the latency may exceed its value without load. It is brpc's default."""
 SLACK_S = 0.005
-"""Added to each latency, so that bursts of very short calls are not refused."""
+"""Added to the latency without load, so that bursts of very short calls are not refused."""
 WINDOW_S = 0.1
 """A window of measurement lasts at least this long."""
 WINDOW_CALLS = 20
 """A window of measurement has at least this many calls, or fewer under a very low limit."""
 WINDOW_CALLS_MIN = 8
-CHANGE = sqrt(2.0)
-"""Twice the calls at once take twice as long if they wait for each other, and otherwise no longer.
-This factor lies between the two."""
+_SLOWER = 0.7
+"""A rate below this share of an earlier one has not fallen by chance."""
 REMEASURE_S = 25.0
-SMOOTHING = 0.1
+_PEAK_KEPT = 0.99
+"""The share of the peak rate that is left after each window."""
+_CALL_WEIGHT = 1 / 32
 
 
 class Limiter:
@@ -73,6 +74,7 @@ class _Measurement(NamedTuple):
     calls end first. The mean of those that have ended is then too low, and Little's law too high.
 
     Attributes:
+        rate: of the calls that were not missed.
         are_missed: most calls have missed their deadlines, so their real latency is unknown.
     """
 
@@ -114,6 +116,9 @@ class AutoLimiter(Limiter):
         self._changed_s = -inf
         self._refused_s = -inf
         self._is_filling = False
+        self._measures_again = False
+        self._mean_s = 0.0  # of the latest latencies
+        self._mean_square = 0.0
         self._window: _Window | None = None
 
     def release(
@@ -125,28 +130,34 @@ class AutoLimiter(Limiter):
             self._is_filling = False
             self._changed_s = now_s
             self._window = None
+        if measured:
+            latency_s = now_s - admitted_s
+            self._mean_s += (latency_s - self._mean_s) * _CALL_WEIGHT
+            self._mean_square += (latency_s**2 - self._mean_square) * _CALL_WEIGHT
         is_current = admitted_s >= self._changed_s
         if not measured or (self._window is None and not is_current):
             return
         window = self._window = self._window or _Window(now_s)
         window.ended += 1
+        window.missed += missed
         window.in_flight_sum += self.in_flight + 1
         if not is_current:
             return
         window.calls += 1
         window.sum_s += now_s - admitted_s
-        window.missed += missed
         span_s = now_s - window.began_s
         mean_s = window.sum_s / window.calls
         calls_min = max(WINDOW_CALLS_MIN, min(WINDOW_CALLS, 2 * self.limit))
-        if window.calls < calls_min or span_s < max(WINDOW_S, mean_s):
+        # If a few long calls hold most places, the window has to last as long as they do.
+        long_s = self._mean_square / self._mean_s if self._mean_s else 0.0
+        if window.calls < calls_min or span_s < max(WINDOW_S, mean_s, long_s):
             return
-        rate = window.ended / span_s
-        by_little_s = window.in_flight_sum / window.ended / rate
-        latencies_s = mean_s + SLACK_S, max(mean_s, by_little_s) + SLACK_S
+        rate = (window.ended - window.missed) / span_s
+        by_little_s = window.in_flight_sum / window.ended**2 * span_s
+        latencies_s = mean_s, max(mean_s, by_little_s)
         limit = self.limit
         self._adjust(
-            _Measurement(limit, rate, *latencies_s, 2 * window.missed > window.calls), now_s
+            _Measurement(limit, rate, *latencies_s, 2 * window.missed > window.ended), now_s
         )
         if self.limit != limit:
             self._changed_s = now_s
@@ -157,10 +168,12 @@ class AutoLimiter(Limiter):
 
     def _adjust(self, found: _Measurement, now_s: float) -> None:
         before = self._before
-        self._peak_rate = max(found.rate, self._peak_rate * (1.0 - SMOOTHING**2))
+        self._peak_rate = max(found.rate, self._peak_rate * _PEAK_KEPT)
+        # Waiting can at most double the latency under a doubled limit.
+        has_changed = found.least_latency_s > 2.0 * before.most_latency_s * (1.0 + ALPHA)
         if self._trial is _Trial.HALVED:
-            is_quicker = found.most_latency_s * CHANGE < before.least_latency_s
-            if (is_quicker or found.are_missed or before.are_missed) and self.limit > 1:
+            is_quicker = _calls_wait(found, before) and found.rate > _SLOWER * before.rate
+            if (is_quicker or found.rate > before.rate or found.are_missed) and self.limit > 1:
                 self._try(_Trial.HALVED, found, self.limit / 2)
             else:
                 self._settle(found, max(found.rate, before.rate), now_s)
@@ -173,38 +186,56 @@ class AutoLimiter(Limiter):
                 self._remeasure_at_s = -inf
         elif self._trial is _Trial.NONE:
             self._check_refusals(found, now_s)
-        elif found.least_latency_s > before.most_latency_s * CHANGE or found.are_missed:
-            self._try(_Trial.HALVED, before, before.limit / 2)
+        elif found.are_missed or (_calls_wait(before, found) and not has_changed):
+            best = found._replace(rate=max(found.rate, before.rate))
+            self._try(_Trial.HALVED, best, before.limit / 2)
         else:
             self._try(_Trial.DOUBLED, found, self.limit * 2)
 
     def _check_refusals(self, found: _Measurement, now_s: float) -> None:
         """Begin a trial, unless the last one still explains why calls are refused."""
-        has_room = found.least_latency_s < self._no_load_s * (1.0 + ALPHA / 2)
-        is_slower = found.rate * CHANGE < self._peak_rate
-        is_unknown = self._remeasure_at_s == -inf
-        if found.are_missed:
-            self._try(_Trial.HALVED, found, self.limit / 2)
-        elif has_room or is_slower or is_unknown:
+        has_room = found.most_latency_s < self._no_load_s * (1.0 + ALPHA)
+        is_slower = found.rate < _SLOWER * self._peak_rate
+        # A method that has had no trial lately may have become slower without any overload.
+        may_be_healthy = is_slower and self._remeasure_at_s == -inf
+        is_changing = found.most_latency_s > found.least_latency_s * (1.0 + ALPHA)
+        self._measures_again = is_changing and not self._measures_again
+        if (has_room or may_be_healthy) and not found.are_missed:
             self._try(_Trial.DOUBLED, found, self.limit * 2)
+        elif self._measures_again:  # a trial cannot be compared with a window in which much changed
+            return
+        elif is_slower or found.are_missed:
+            self._try(_Trial.HALVED, found, self.limit / 2)
         elif now_s >= self._remeasure_at_s:
             known_s = self._no_load_s
-            known = found._replace(least_latency_s=known_s, most_latency_s=known_s)
-            self._try(_Trial.HALVED, known, min(self.limit, self._peak_rate * known_s) / 2)
+            limit = min(self.limit, ceil(self._peak_rate * known_s))
+            if limit > self.limit / 2:  # the trial can start from the limit that needs no waiting
+                found = _Measurement(limit, found.rate, known_s, known_s, are_missed=False)
+            self._try(_Trial.HALVED, found, found.limit / 2)
 
     def _try(self, trial: _Trial, before: _Measurement, limit: float) -> None:
         self._trial = trial
         self._is_filling = trial is _Trial.DOUBLED
+        self._measures_again = False
         self._before = before
         self.limit = ceil(limit)
 
     def _settle(self, unloaded: _Measurement, peak_rate: float, now_s: float) -> None:
         self._trial = _Trial.NONE
-        self._no_load_s = unloaded.least_latency_s
+        self._no_load_s = unloaded.most_latency_s
         self._peak_rate = peak_rate
         self._remeasure_at_s = now_s + REMEASURE_S
         self.limit = self._needed()
 
     def _needed(self) -> int:
-        needed = self._peak_rate * self._no_load_s * (1.0 + ALPHA)
+        needed = self._peak_rate * (self._no_load_s + SLACK_S) * (1.0 + ALPHA)
         return ceil(needed + 2 * sqrt(needed) + 1)  # calls do not arrive evenly
+
+
+def _calls_wait(lower: _Measurement, higher: _Measurement) -> bool:
+    """Return True if the calls under the higher of two limits wait for each other.
+
+    Their latency then grows like the limit, and otherwise not at all. The square root lies between.
+    """
+    growth = sqrt(higher.limit / lower.limit)
+    return higher.least_latency_s > lower.most_latency_s * growth
