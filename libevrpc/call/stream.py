@@ -492,7 +492,7 @@ class ClientStream(Stream):
         self.end(error)
 
     def waited_s(self, started_s: float, now_s: float, succeeded: bool) -> float:
-        """Return how long the server has left the call unanswered; 0: that is not known."""
+        """Return how long the server has left the call unanswered from `started_s`; 0: unknown."""
         if self._first_read_s and not succeeded:
             return 0.0  # a stream that falls silent later may just have nothing to send
         # The time that an upload waits for its own source is not the server's.
@@ -500,7 +500,7 @@ class ClientStream(Stream):
         if not since_s:
             return 0.0
         answered_s = self._first_read_s or now_s
-        return max(0.0, answered_s - since_s)
+        return max(0.0, answered_s - max(since_s, started_s))
 
     # -- inside: under the lock ---------------------------------------------------------
 

@@ -18,6 +18,7 @@ from libevrpc.channel.pending import (
     PendingCalls,
     dial_failure,
     send_failure,
+    unplaced_expiry,
 )
 from libevrpc.channel.shared_reader import SharedReader
 from libevrpc.channel.unanswered import Unanswered
@@ -89,7 +90,7 @@ class Connection(ConnectionState):
         super().__init__()
         self.peer = endpoint.address
         self.stale = False
-        self.pending = PendingCalls(self, loop, options.calls_max)
+        self.pending = PendingCalls(self, loop, options.calls_max, options.calls_wait)
         self._endpoint = endpoint
         self._loop = loop
         self._options = options
@@ -146,11 +147,18 @@ class Connection(ConnectionState):
 
     def abandon(self, call: ClientCall) -> None:
         """See `ReaderOwner`."""
-        self._reader.clean_up(call)
-        if self.down is None:
-            self._withdraw(call, True)
+        with self.pending.keeping_place():
+            self._reader.clean_up(call)
+            if self.down is None:
+                self._withdraw(call, True)
 
     # -- see `PendingOwner` -------------------------------------------------------------
+
+    def count_places(self, in_flight: int) -> int:
+        """Count the calls that the server counts against its own limit."""
+        # A server that has answered without a hello gets no cancels, and has no such limit.
+        unsent_cancels = 0 if self.answered else self._engine.unsent_cancels
+        return max(in_flight + unsent_cancels, self._engine.unread_replies)
 
     def send(self, call: ClientCall, frame: Sized | None) -> bool:
         """Send a request by the engine, or queue it until that is possible; None is a ping."""
@@ -208,8 +216,11 @@ class Connection(ConnectionState):
 
     def expire(self, call: ClientCall) -> None:
         """Set the failure of a call at its deadline."""
-        text = f"{self._engine.expiry_prefix}deadline reached, no reply from {self.peer}"
-        call.failure = CallFailure(Errno.TIMED_OUT, text, sent=self.open or not call.oneway)
+        if call.unplaced:
+            call.failure = unplaced_expiry(self.peer)
+        else:
+            text = f"{self._engine.expiry_prefix}deadline reached, no reply from {self.peer}"
+            call.failure = CallFailure(Errno.TIMED_OUT, text, sent=self.open or not call.oneway)
         self.give_up(call, True)
 
     def give_up(self, call: ClientCall, expired: bool = False) -> None:
@@ -219,13 +230,13 @@ class Connection(ConnectionState):
         """
         self._withdraw(call, expired)
         self._close_if_drained()
-        if self.open:
+        if self.open and not call.unplaced:
             self._heartbeats.check_server()
 
     def _withdraw(self, call: ClientCall, expired: bool) -> None:
         with self._state_lock:
             self._queued.pop(call, None)
-        if (binding := self._binding) is not None:
+        if (binding := self._binding) is not None and not call.unplaced:
             binding.act(self._engine.cancel, call.correlation_id, expired)
             binding.transport.copy_borrowed()  # the server may still get the rest, and run the call
 
@@ -236,6 +247,8 @@ class Connection(ConnectionState):
         frame: Sized | None,
         admitted: bool = False,
     ) -> bool:
+        if call.unplaced_s:
+            frame = self._engine.with_timeout(frame, call.deadline_s - monotonic_s())
         if call.stream is None:
             sent = binding.request(call, frame, admitted)
         else:
@@ -285,6 +298,7 @@ class Connection(ConnectionState):
                 binding.transport.expect(missing_bytes, buffered_bytes, engine.expected_place())
             if not self.answered and self.down is None:
                 self.answered = True
+                self.pending.offer_places()  # see `count_places`
                 if self.on_answer is not None:
                     self.on_answer()
         if self.going_away:
@@ -416,7 +430,11 @@ class Connection(ConnectionState):
     def _fail(self, calls: list[ClientCall], failure: CallFailure) -> None:
         for call in calls:
             sent = self._binding is not None and self._binding.transport.took_from(call.offset)
-            self.pending.settle(call, replace(failure, sent=sent and failure.sent))
+            if self.pending.take(call):
+                call.failure = replace(failure, sent=sent and failure.sent)
+                # An unplaced call is retried for free, which needs a server that has worked.
+                call.unplaced = call.unplaced and self.answered
+                self.pending.complete(call)
 
     def _refuse_calls(self) -> None:
         with self._state_lock:
@@ -424,6 +442,8 @@ class Connection(ConnectionState):
             self.pending.transport = None
             if self._queued and self._binding is not None:
                 self._loop.post(self._send_queued)
+        failure = send_failure(self.peer, None, going_away=True, broken=False, stale=self.stale)
+        self._fail(self.pending.unplaced_calls(), failure)
 
     def _close_if_drained(self) -> None:
         """End a connection that takes no more calls and has none in flight."""

@@ -31,6 +31,7 @@ class ConnectionOptions:
         silence_s_max: heartbeats end a connection that is silent for this long; 0: they do so only
             if the server asks for them.
         eager_requests: see `PrpcClient`.
+        calls_wait: see `PendingCalls`.
     """
 
     limits: MessageLimits
@@ -43,6 +44,7 @@ class ConnectionOptions:
     on_stream_lost: Callable[[RpcError], object] | None = field(default=None, repr=False)
     silence_s_max: float = 0.0
     eager_requests: bool = False
+    calls_wait: bool = False
 
     def renewed(self) -> ConnectionOptions:
         """Return the options for a new connection. Any thread."""

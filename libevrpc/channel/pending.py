@@ -2,9 +2,11 @@
 
 A `ClientCall` is one attempt on one connection. It passes through these states:
 
-    new -> in flight -> taken -> done
+    new -> (unplaced ->) in flight -> taken -> done
 
 - *New*: only its caller knows it. If `launch` refuses it, it is done at once.
+- *Unplaced*: the connection has as many calls in flight as it may. The call is in
+  `PendingCalls.calls`, so it can end like any other, but its request waits for a place.
 - *In flight*: it is in `PendingCalls.calls`. Its request is sent, or queued until there is a
   socket with room for it.
 - *Taken*: a reply, its deadline, a cancellation or the end of the connection has removed it from
@@ -17,7 +19,9 @@ Meanwhile `CallStage` records what the thread of a blocking caller does; see `sh
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping, Sized
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping, Sized
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum
 from math import inf
@@ -36,6 +40,9 @@ from libevrpc.net.timers import Timer
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.events import Headers, Reply
 from libevrpc.system import system
+
+UNPLACED_MAX = 100_000
+"""Calls that may wait for a place on one connection; further ones fail."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +66,12 @@ def dial_failure(peer: str, error: OSError) -> CallFailure:
     """Return the failure of the calls that waited for a dial of `peer`."""
     errno = system.error_number(error.errno or Errno.FAILED_SOCKET)
     return CallFailure(errno, f"{peer}: {error.strerror}", sent=False)
+
+
+def unplaced_expiry(peer: str) -> CallFailure:
+    """Return the failure of a call that has waited for a place until its deadline."""
+    text = f"deadline reached while waiting for a place at {peer} (calls_per_connection_max)"
+    return CallFailure(Errno.TIMED_OUT, text, sent=False)
 
 
 def send_failure(
@@ -136,6 +149,9 @@ class ClientCall:
         drain_ends_s: if it was recalled from a stopping server: when that server's drain ends.
         hedged: it is a try of a hedged call, which the background loop drives for any caller.
         stays: it does not move to an idle process, because it has a key or has moved often enough.
+        in_broadcast: it is a call of a broadcast, which the background loop drives for its caller.
+        unplaced: it waits for a place, or has ended in that wait.
+        unplaced_s: how long it has waited for the place that it now has.
     """
 
     correlation_id: int
@@ -161,6 +177,9 @@ class ClientCall:
     drain_ends_s: float = 0.0
     hedged: bool = False
     stays: bool = False
+    in_broadcast: bool = False
+    unplaced: bool = False
+    unplaced_s: float = 0.0
 
     @property
     def is_blocking(self) -> bool:
@@ -206,6 +225,11 @@ class PendingOwner(Protocol):
     """The connection of the calls."""
 
     peer: str
+    down: CallFailure | None
+    going_away: bool
+
+    def count_places(self, in_flight: int) -> int:
+        """Count the places of the calls in flight, and of ended calls that still hold one."""
 
     def send(self, call: ClientCall, frame: Any) -> bool:
         """Send or queue the request of a call that is entered; return False if it is refused."""
@@ -233,6 +257,7 @@ class PendingCore:
             Where asyncio cannot read, the background loop reads for both, so they are one dict.
         untimed: those of them whose deadlines the timer does not know yet.
         expires_s: when the timer is due.
+        needs_places: calls wait for a place, and the loop has not been asked to look for one.
     """
 
     __slots__ = (
@@ -243,13 +268,16 @@ class PendingCore:
         "futures",
         "launched",
         "loop",
+        "needs_places",
         "transport",
         "untimed",
     )
 
     # What the subclass does for the other cases:
     send: Callable[[ClientCall, Sized], bool]
+    launch_at_limit: Callable[[ClientCall, Sized], bool]
     refuse: Callable[[ClientCall, bool], bool]
+    offer_places: Callable[[], None]
     complete: Callable[[ClientCall], None]
     post_done: Callable[[ClientCall], None]
     post_timer: Callable[[], None]
@@ -264,12 +292,13 @@ class PendingCore:
         self.awaited: dict[int, ClientCall] = {} if system.is_linux else self.futures
         self.untimed: dict[int, ClientCall] = {}
         self.expires_s = inf
+        self.needs_places = False
 
     def launch(self, call: ClientCall, frame: Sized, /) -> bool:
         """Enter a call and send its request; return False if it has failed, and is done."""
         self.launched += 1
         if len(self.calls) >= self.calls_max:
-            return self.refuse(call, True)
+            return self.launch_at_limit(call, frame)
         # The call is entered before `transport` is read. A thread that ends or retires the
         # connection clears `transport` before it looks for calls. So one thread notices the other.
         self.calls[call.correlation_id] = call
@@ -302,6 +331,8 @@ class PendingCore:
                 self.deliver(call)
             elif call.wakeup is not None:
                 self.complete(call)
+        if self.needs_places:  # after the call is removed: `_give_places` does the reverse
+            self.offer_places()
 
     def deliver(self, call: ClientCall, /) -> None:
         """Pass a call that is done to its `on_done`, on its loop."""
@@ -324,6 +355,9 @@ class PendingCore:
 class PendingCalls(PendingCore):
     """The calls of one connection, with one timer for those that no thread waits for.
 
+    Args:
+        calls_wait: a call at the limit may wait for a place; otherwise it fails.
+
     Attributes:
         waiters: calls whose threads sleep. A thread that removes another thread's call from here
             sets `done` or `made_reader`, and wakes that thread.
@@ -331,15 +365,33 @@ class PendingCalls(PendingCore):
     """
 
     # Without slots, Python 3.11 is slow to find the methods of a subclass of a type in C.
-    __slots__ = ("_deadlines", "_owner", "_timer", "read_arrived", "waiters")
+    __slots__ = (
+        "_calls_wait",
+        "_deadlines",
+        "_kept_places",
+        "_owner",
+        "_places_lock",
+        "_timer",
+        "_unplaced",
+        "read_arrived",
+        "waiters",
+    )
 
-    def __init__(self, owner: PendingOwner, loop: EventLoop, calls_max: int) -> None:
+    def __init__(
+        self, owner: PendingOwner, loop: EventLoop, calls_max: int, calls_wait: bool = False
+    ) -> None:
         super().__init__(calls_max, loop)
         self.waiters: dict[ClientCall, None] = {}
         self.read_arrived: Callable[[], None] | None = None
         self._owner = owner
         self._deadlines = Deadlines(self.calls)
         self._timer: Timer | None = None
+        self._calls_wait = calls_wait
+        # Each call has its request, and the instant at which its wait began. A plain dict would be
+        # slow to find its first key after many removals.
+        self._unplaced: OrderedDict[ClientCall, tuple[Sized, float]] = OrderedDict()
+        self._places_lock = threading.RLock()  # guards `_unplaced`, and `unplaced` of its calls
+        self._kept_places: list[None] = []  # a counter that needs no lock
 
     def send(self, call: ClientCall, frame: Sized) -> bool:
         """See `PendingOwner`."""
@@ -349,6 +401,8 @@ class PendingCalls(PendingCore):
         """Fail a call that `launch` could not send; return the result of `launch`."""
         if at_limit:
             text = f"{self.calls_max} calls are in flight to {self._owner.peer} already"
+            if len(self._unplaced) >= UNPLACED_MAX:
+                text += f", and {UNPLACED_MAX} wait for a place"
             call.failure = CallFailure(Errno.LIMIT, text, sent=False)
         elif self.take(call):
             call.failure = self._owner.send_failure()
@@ -366,7 +420,11 @@ class PendingCalls(PendingCore):
 
     def take(self, call: ClientCall) -> bool:
         """Remove a call; return False if another thread already did."""
-        return self.calls.pop(call.correlation_id, None) is not None
+        with self._places_lock:  # a call that is just getting its place is sent first
+            taken = self.calls.pop(call.correlation_id, None) is not None
+            self._unplaced.pop(call, None)
+        self.offer_places()
+        return taken
 
     def settle(self, call: ClientCall, failure: CallFailure | None) -> None:
         """Complete a call without a reply, unless another thread has removed it."""
@@ -376,9 +434,11 @@ class PendingCalls(PendingCore):
 
     def cancel(self, call: ClientCall) -> bool:
         """See `ClientConnection`."""
-        if taken := self.take(call):
-            call.failure = CallFailure(Errno.CANCELLED, "cancelled by the caller", sent=True)
-            self._owner.give_up(call)
+        with self.keeping_place():
+            if taken := self.take(call):
+                call.failure = CallFailure(Errno.CANCELLED, "cancelled by the caller", sent=True)
+                self._owner.give_up(call)
+        if taken:
             self.complete(call)
         return taken
 
@@ -402,6 +462,86 @@ class PendingCalls(PendingCore):
     def post_timer(self) -> None:
         """Let the loop set the timer again, because a new call expires before it."""
         self.loop.post(self._set_timer)
+
+    # -- places -------------------------------------------------------------------------
+
+    @property
+    def in_flight(self) -> int:
+        """How many of `calls` have a place."""
+        return len(self.calls) - len(self._unplaced)
+
+    def launch_at_limit(self, call: ClientCall, frame: Sized | None) -> bool:
+        """Do `launch` while all places are taken, or promised to the calls that wait."""
+        if frame is None and self._calls_wait:  # a probe must not fail because its server is busy
+            self.calls[call.correlation_id] = call
+            return self._owner.send(call, frame) or self.refuse(call, False)
+        if frame is None or not self.may_wait(call):
+            return self.refuse(call, True)
+        with self._places_lock:  # the call must not count as in flight meanwhile
+            self.calls[call.correlation_id] = call
+            waits = self.wait_for_place(call, frame)
+        return waits or self.refuse(call, False)
+
+    def may_wait(self, call: ClientCall) -> bool:
+        """Return True if a call that finds no place waits for one."""
+        has_waiting_caller = call.waits_for_room or call.in_broadcast
+        return self._calls_wait and has_waiting_caller and len(self._unplaced) < UNPLACED_MAX
+
+    def wait_for_place(self, call: ClientCall, frame: Sized) -> bool:
+        """Let a call that is entered wait; return False if the connection takes no more calls."""
+        with self._places_lock:
+            if call.correlation_id not in self.calls:
+                return True  # the thread that has taken the call ends it
+            is_first = not self._unplaced
+            call.unplaced = True
+            self._unplaced[call] = (frame, monotonic_s())
+        if is_first:  # a place may have become free before `needs_places` is set
+            self.loop.post(self._give_places)
+        # A thread that ends or retires the connection says so before it looks for calls.
+        return self._owner.down is None and not self._owner.going_away
+
+    def unplaced_calls(self) -> list[ClientCall]:
+        """Return the calls that wait for a place, the oldest first."""
+        with self._places_lock:
+            return list(self._unplaced)
+
+    @contextmanager
+    def keeping_place(self) -> Iterator[None]:
+        """Keep the place of a call that the block takes, until the block has told the server.
+
+        Otherwise the next request could pass that notice, and the server would refuse it.
+        """
+        self._kept_places.append(None)
+        try:
+            yield
+        finally:
+            self._kept_places.pop()
+            self.offer_places()
+
+    def offer_places(self) -> None:
+        """Let the loop look for free places, if calls wait for one."""
+        if self.needs_places:
+            self.needs_places = False
+            self.loop.post(self._give_places)
+
+    def _give_places(self) -> None:
+        """Send the oldest unplaced calls while there are places. Loop thread."""
+        while True:
+            with self._places_lock:
+                self.needs_places = bool(self._unplaced)  # before the places are counted
+                places = self._owner.count_places(self.in_flight) + len(self._kept_places)
+                if not self._unplaced or places >= self.calls_max:
+                    return
+                call, (frame, since_s) = self._unplaced.popitem(last=False)
+                now_s = monotonic_s()
+                if now_s >= call.deadline_s or call.correlation_id not in self.calls:
+                    continue  # its timer or its thread is about to end it
+                call.unplaced = False
+                call.unplaced_s = now_s - since_s
+                if self._owner.send(call, frame):
+                    continue
+                call.unplaced = True
+            self.settle(call, self._owner.send_failure())
 
     # -- deadlines: loop thread ---------------------------------------------------------
 

@@ -298,8 +298,9 @@ class SharedReader(ReaderCore):
 
     def expire(self, call: ClientCall) -> None:
         """Fail the call of this thread at its deadline."""
-        self.pending.take(call)
-        self.owner.expire(call)
+        with self.pending.keeping_place():
+            self.pending.take(call)
+            self.owner.expire(call)
         call.done = True
 
     def hand_over(self) -> None:

@@ -17,6 +17,7 @@ from libevrpc.channel.pending import (
     PendingCalls,
     dial_failure,
     send_failure,
+    unplaced_expiry,
 )
 from libevrpc.channel.sleeping import sleep_until
 from libevrpc.errors import Errno
@@ -36,8 +37,9 @@ _HINT = " (our mprpc servers report an error in this way: the reason is in their
 class ShortConnections(ConnectionState):
     """The connections to one server, one for each call; see `ClientConnection`.
 
-    At most `calls_max` are open at once; one more call fails with 2004. A connection of a one-way
-    call counts until the server has closed it. One that we are closing does not count.
+    At most `calls_max` are open at once; one more call waits for a place, or fails with 2004. A
+    connection of a one-way call counts until the server has closed it. One that we are closing
+    does not count.
 
     Args:
         order: "big" for the variant whose replies begin with their length.
@@ -61,7 +63,7 @@ class ShortConnections(ConnectionState):
         self.order: Order = order
         super().__init__()
         self.run = self._run
-        self.pending = PendingCalls(self, loop, options.calls_max)
+        self.pending = PendingCalls(self, loop, options.calls_max, options.calls_wait)
         self.exchanges: dict[int, _Exchange] = {}
         self.counted: dict[_Exchange, None] = {}
         self._endpoint = endpoint
@@ -147,6 +149,8 @@ class ShortConnections(ConnectionState):
     def retire(self) -> None:
         """See `ClientConnection`."""
         self.going_away = True
+        for call in self.pending.unplaced_calls():
+            self.pending.settle(call, self.send_failure())
         self.end_if_drained()
 
     def end_if_drained(self) -> None:
@@ -156,7 +160,7 @@ class ShortConnections(ConnectionState):
             self.end(CallFailure(Errno.STOPPING, text, sent=False))
 
     def _may_launch(self, call: ClientCall) -> bool:
-        if len(self.counted) >= self.options.calls_max:
+        if len(self.counted) >= self.options.calls_max and not self.pending.may_wait(call):
             return self.pending.refuse(call, True)
         if self._endpoint.path and self.order == "little":
             # Servers report an error by a reset, which unix sockets do not have.
@@ -167,8 +171,14 @@ class ShortConnections(ConnectionState):
 
     # -- see `PendingOwner` -------------------------------------------------------------
 
+    def count_places(self, in_flight: int) -> int:
+        """Count the connections: that of a one-way call outlasts the call."""
+        return max(in_flight, len(self.counted))
+
     def send(self, call: ClientCall, frame: bytes) -> bool:
-        """Begin to connect."""
+        """Begin to connect, unless the call has to wait for a place."""
+        if len(self.counted) >= self.options.calls_max and self.pending.may_wait(call):
+            return self.pending.wait_for_place(call, frame)
         exchange = _Exchange(self, call, frame)
         self.exchanges[call.correlation_id] = exchange
         self.counted[exchange] = None
@@ -186,6 +196,9 @@ class ShortConnections(ConnectionState):
 
     def expire(self, call: ClientCall) -> None:
         """Set the failure of a call at its deadline, and have its connection closed."""
+        if call.unplaced:
+            call.failure = unplaced_expiry(self.peer)
+            return
         exchange = self.exchanges.get(call.correlation_id)
         if exchange is not None and exchange.connected:
             self.counted.pop(exchange, None)
@@ -272,6 +285,7 @@ class _Exchange:
     def _forget(self) -> None:
         self._owner.counted.pop(self, None)
         self._owner.exchanges.pop(self.call.correlation_id, None)
+        self._pending.offer_places()
         self._owner.end_if_drained()
 
     def _dialled(self, outcome: Outcome) -> None:

@@ -138,4 +138,4 @@ class Unanswered:
         """Count the missing replies for which no call waits."""
         if self._connection.down is not None:
             return 0
-        return max(0, self._engine.unread_replies - len(self._pending.calls))
+        return max(0, self._engine.unread_replies - self._pending.in_flight)

@@ -94,7 +94,8 @@ class Attempts:
 
     _retries = 0  # of all kinds
     # The retries that `retries_max` does not count: after a server that is unlisted, unreachable
-    # (`fails_fast`), stopping or without the service, and those of `_further_retry`.
+    # (`fails_fast`), stopping or without the service, after a wait for a place, and those of
+    # `_further_retry`.
     _free_retries = 0
     _refusals = 0  # by servers that lack the service
     _drain_ends_s = 0.0  # of the server from which the call was recalled
@@ -236,7 +237,9 @@ class Attempts:
         if options.idempotent:  # the last try stays with a silent server
             call.repeatable = self._has_retries_left()
             call.hedged = options.hedged and not self.oneway
-        call.pinned = not options.router.retries_max
+        if not options.router.retries_max:
+            call.pinned = True
+            call.in_broadcast = options.in_broadcast
         call.stays = options.key is not None or self._moves >= _MOVES_MAX
         if extras is not None:
             call.oneway = self.oneway
@@ -274,12 +277,12 @@ class Attempts:
                 return RpcError.from_errno(Errno.BAD_RESPONSE, "refused after its start")
             return step
         # Neither the time of a dial nor that of a stream predicts how long the next call takes.
-        waited_s = now_s - call.started_s
+        waited_s = now_s - call.started_s - call.unplaced_s
         latency_s = waited_s
         if call.dialled or stream is not None:
             latency_s = 0.0
         if stream is not None:
-            waited_s = stream.waited_s(self.started_s, now_s, True)
+            waited_s = self._stream_waited_s(stream, call, now_s, True)
         self._endpoint = call.endpoint
         label = self.options.spec.label
         self.options.router.succeeded(call.endpoint, now_s, latency_s, label, waited_s)
@@ -289,6 +292,13 @@ class Attempts:
             text = f"{label} has answered without accepting the stream"
             return RpcError(StatusCode.FAILED_PRECONDITION, text)
         return reply
+
+    def _stream_waited_s(
+        self, stream: ClientStream, call: ClientCall, now_s: float, succeeded: bool
+    ) -> float:
+        """Return how long the server has left a stream unanswered, without its wait for a place."""
+        placed_s = call.started_s + call.unplaced_s if call.unplaced_s else self.started_s
+        return stream.waited_s(placed_s, now_s, succeeded)
 
     def _after_failure(self, call: ClientCall, now_s: float) -> Step:
         failure = call.failure
@@ -304,7 +314,8 @@ class Attempts:
         if failure is None or (self.oneway and failure.sent):
             self.abandon(call, now_s)
             return _SENT
-        if failure.stale and not failure.sent and not self._idle_connection_met:
+        has_free_retry = call.unplaced or not self._idle_connection_met
+        if failure.stale and not failure.sent and has_free_retry:
             # The server has just ended this connection because it was idle: that is no fault of
             # the server, and costs the call none of its retries.
             self._idle_connection_met = True
@@ -352,6 +363,10 @@ class Attempts:
             if router.has_untried(self._tried):
                 return Retry(0.0)
             return self._wait(router.registry_answered, error, now_s)
+        if not_delivered and call.unplaced and now_s < self.deadline_s and not router.closed:
+            # The call has only waited beside the connection that has ended.
+            self._note_retry(endpoint, error, free=True)
+            return Retry(0.0)
         if retry := self._retry_recalled(call, kind_of(error, sent), now_s):
             self._note_retry(endpoint, error, free=True)
             return retry
@@ -385,17 +400,21 @@ class Attempts:
         """Report a failed try to the router, with the time for which its server is responsible."""
         options = self.options
         router = options.router
+        if call.unplaced and not broken:
+            self.abandon(call, now_s)
+            return
         waited_s = 0.0
         latency_s = 0.0
         if self.stream is not None:
-            waited_s = self.stream.waited_s(self.started_s, now_s, False)
+            waited_s = self._stream_waited_s(self.stream, call, now_s, False)
         elif not self.oneway:
-            waited_s = now_s - call.started_s
+            waited_s = now_s - call.started_s - call.unplaced_s
             latency_s = waited_s
-        if self._is_cut_short(error, now_s):
-            router.cut_short(
-                call.endpoint, options.spec.label, now_s, waited_s, options.own_timeout_s
-            )
+        # Like an inherited deadline, a wait for a place leaves the server only a part of the time.
+        has_expired_after_wait = call.unplaced_s > 0.0 and self._is_expiry(error, now_s)
+        if has_expired_after_wait or self._is_cut_short(error, now_s):
+            own_timeout_s = options.own_timeout_s or options.timeout_s
+            router.cut_short(call.endpoint, options.spec.label, now_s, waited_s, own_timeout_s)
         else:
             router.failed(call.endpoint, error, now_s, latency_s, broken)
 
@@ -453,7 +472,11 @@ class Attempts:
 
     def _is_cut_short(self, error: RpcError, now_s: float) -> bool:
         """Return True if an inherited deadline has ended the call, or cancelled its handler."""
-        expired = self.options.own_timeout_s > 0.0 and now_s >= self.deadline_s - _EARLY_S
+        return self.options.own_timeout_s > 0.0 and self._is_expiry(error, now_s)
+
+    def _is_expiry(self, error: RpcError, now_s: float) -> bool:
+        """Return True if the deadline has ended the call, or cancelled its handler."""
+        expired = now_s >= self.deadline_s - _EARLY_S
         return expired and error.code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
 
     def _note_retry(self, endpoint: Endpoint, error: RpcError, *, free: bool) -> None:

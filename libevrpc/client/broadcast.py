@@ -155,7 +155,8 @@ class Broadcast:
         options.set_timeout(self._deadline_s - monotonic_s())
         options.router = cast("Router", _OneServerRouter(options.router, endpoint))
         options.hedged = False
-        options.needs_attempts = True  # C knows only the real router
+        options.in_broadcast = True
+        options.choose_path()  # C knows only the real router
         return start_future(options, self._payload)
 
     def _on_done(self, address: str) -> Callable[[Completion], None]:

@@ -39,6 +39,7 @@ from libevrpc.client.router import Router
 from libevrpc.client.streaming import Exchange, StreamCall, new_stream, offer_stream
 from libevrpc.client.stubs import MethodBase, Stub
 from libevrpc.clock import monotonic_s
+from libevrpc.compat import Rule
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ClientSettings, requested_keep_bytes, tls_mode
@@ -425,6 +426,7 @@ class ClientBase:
             on_stream_lost=self._lost_streams.append,
             silence_s_max=self.client_profile.silence_s_max,
             eager_requests=settings.eager_requests,
+            calls_wait=Rule.CALLS_WAIT_FOR_A_PLACE.holds(settings.edition),
         )
         times = DialOptions(
             settings.resolve_timeout_s,

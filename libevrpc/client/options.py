@@ -95,6 +95,7 @@ class CallOptions:
             after the call.
         on_headers: gets the initial metadata of a call without a stream, if the spec reports it.
         waits_for: the call is sent only once this is ready, and stays while no server takes it.
+        in_broadcast: it is one of the calls of a broadcast.
     """
 
     spec: MethodSpec
@@ -114,6 +115,7 @@ class CallOptions:
     deadline_s: float = 0.0
     on_headers: Callable[[Mapping[str, str]], object] | None = None
     waits_for: Connectivity | None = None
+    in_broadcast: bool = False
 
     @classmethod
     def defaults(
@@ -159,7 +161,12 @@ class CallOptions:
         policy = self.spec.status_retries
         is_counted = settings.log_calls or (policy is not None and policy.throttle is not None)
         self.needs_attempts = bool(
-            has_extras or has_expired or waits_for_ready or self.hedged or is_counted
+            has_extras
+            or has_expired
+            or waits_for_ready
+            or self.hedged
+            or self.in_broadcast
+            or is_counted
         )
 
     def set_timeout(self, timeout_s: float) -> None:

@@ -410,7 +410,7 @@ class ClientSettings(Settings):
     calls_per_connection_max: int = rules.count(
         1024,
         "maximum number of calls in flight on one connection. Further calls fail with"
-        " RESOURCE_EXHAUSTED (2004)",
+        " RESOURCE_EXHAUSTED (2004). In edition 0.4, blocking and awaited calls wait instead",
     )
     unsent_bytes_max: int = rules.size(
         64 * MIB,

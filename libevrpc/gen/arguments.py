@@ -162,7 +162,7 @@ class ClientArguments(TypedDict, total=False):
     keep_freed_bytes: int | None
     """How much freed memory glibc keeps for reuse at the end of each heap, once the process has seen a message of 64 KiB or more. The largest value in a process applies. A value of 1 MiB or less leaves the allocator unchanged. The default applies only under `RpcServer.run`, in a server's child processes and in the `libevrpc` command. Any other program must set a value."""
     calls_per_connection_max: int | None
-    """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004)."""
+    """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004). In edition 0.4, blocking and awaited calls wait instead."""
     unsent_bytes_max: int | None
     """Maximum size of the requests waiting to be sent on one connection. Further blocking and awaited calls wait. Futures and one-way calls fail with RESOURCE_EXHAUSTED (1011)."""
     compress: str | None

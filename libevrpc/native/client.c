@@ -12,6 +12,7 @@ typedef struct {
   END_OF_OBJECTS;
   long long calls_max, launched;
   double expires_s;
+  char needs_places;
 } Pending;
 
 static int init_pending(Pending *self, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
@@ -30,7 +31,7 @@ static PyObject *launch(Pending *self, PyObject *const *arguments, Py_ssize_t co
   PyObject *frame = arguments[1];
   PyObject *id = GET(call, correlation_id);
   self->launched++;
-  if (PyDict_Size(self->calls) >= self->calls_max) return CALL(refuse, SELF, call, Py_True);
+  if (PyDict_Size(self->calls) >= self->calls_max) return CALL(launch_at_limit, SELF, call, frame);
   if (PyErr_Occurred() || PyDict_SetItem(self->calls, id, call)) return NULL;
   bool sent = self->transport != Py_None && PyBytes_CheckExact(frame) && DO(send, self->transport, frame, call);
   sent = sent || DO(send, SELF, call, frame);
@@ -78,6 +79,7 @@ static PyObject *answer(Pending *self, PyObject *reply) {
     else if (GET(call, wakeup) != Py_None) DO(complete, SELF, call);
     Py_DECREF(call);
   }
+  if (self->needs_places) DO(offer_places, SELF);
   return result_of(Py_None);
 }
 
@@ -88,6 +90,7 @@ static PyMemberDef Pending_members[] = {
     FIXED(Pending, awaited),
     FIXED(Pending, untimed),
     VALUE(Pending, T_DOUBLE, expires_s),
+    VALUE(Pending, T_BOOL, needs_places),
     OBJECT(Pending, transport),
     VALUE(Pending, T_LONGLONG, calls_max),
     VALUE(Pending, T_LONGLONG, launched),

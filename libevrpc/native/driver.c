@@ -149,7 +149,7 @@ static PyObject *response_of(PyObject *options, PyObject *call, PyObject **parse
     return NULL;
   }
   PyObject *now = PyFloat_FromDouble(now_s);
-  PyObject *waited = PyFloat_FromDouble(now_s - number(GET(call, started_s)));
+  PyObject *waited = PyFloat_FromDouble(now_s - number(GET(call, started_s)) - number(GET(call, unplaced_s)));
   DO(succeeded, router, endpoint, now, IS(call, dialled) ? zero : waited, GET(spec, label), waited);
   Py_XDECREF(now);
   Py_XDECREF(waited);

@@ -531,6 +531,15 @@ class ClientEngine(Engine):
         """Replies that the server still owes, also those for which no call waits."""
         return 0
 
+    @property
+    def unsent_cancels(self) -> int:
+        """Calls that were given up, of which the server cannot be told yet. Needs no lock."""
+        return 0
+
+    def with_timeout(self, prepared: Any, timeout_s: float) -> Any:
+        """Return a prepared request with another time-out, if it carries one. Needs no lock."""
+        return prepared
+
     @abstractmethod
     def request(self, call: Sender, prepared: Any) -> Frame:
         """Start a call; return its frame, or nothing if `data_to_send` has it.

@@ -20,14 +20,17 @@ class Scene:
     """The connection, the loop and the clock of some pending calls, all in the test's thread."""
 
     peer = "peer"
+    down = None
+    going_away = False
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, calls_max=10**6, calls_wait=False):
         self.now_s, self.timers, self.expired = 0.0, {}, []
-        self.pending, self._ids = PendingCalls(self, self, 10**6), iter(range(1, 10**6))
+        self.pending = PendingCalls(self, self, calls_max, calls_wait)
+        self._ids = iter(range(1, 10**6))
         monkeypatch.setattr(module, "monotonic_s", lambda: self.now_s)
 
-    def start(self, deadline_s):
-        call = ClientCall(next(self._ids), deadline_s, lambda _: None)
+    def start(self, deadline_s, **fields):
+        call = ClientCall(next(self._ids), deadline_s, lambda _: None, **fields)
         assert self.pending.start(call, b"")
         return call
 
@@ -35,6 +38,9 @@ class Scene:
         self.now_s = now_s
         while due := [timer for timer in self.timers if timer[0] <= now_s]:
             self.timers.pop(due[0])()
+
+    def count_places(self, in_flight):
+        return in_flight
 
     def send(self, call, frame):
         return True

@@ -16,6 +16,7 @@ from libevrpc.config.settings import ClientSettings
 
 NEED_ATTEMPTS = {
     "options.hedged": True,
+    "options.in_broadcast": True,
     "options.waits_for": object(),
     "options.timeout_s": 0.0,
     "settings.checksum": True,

@@ -3,6 +3,7 @@
 import asyncio
 import queue
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -71,6 +72,31 @@ def in_styles(styles, services=SERVICES):
         if protocol in WITH_STREAMS or "stream" not in style
     ]
     return pytest.mark.parametrize("caller", combinations, indirect=True, ids="-".join)
+
+
+@pytest.mark.parametrize(("protocol", "kind"), SERVICES)
+def test_a_call_beyond_the_limit_waits_for_a_place_in_edition_0_4(site, protocol, kind):
+    def call(text, **options):
+        if kind == "object":
+            return client.call("Values.Worker", text, **options)
+        return client.stub(MESSAGES).Worker(request(text), **options).response
+
+    def behaviour(text, controller):
+        seen.put(text)
+        release.wait(WAIT_S)
+        return text
+
+    site.behaviour, seen, release = behaviour, queue.SimpleQueue(), threading.Event()
+    client = site.new_client(protocol, edition="0.4", calls_per_connection_max=1)
+    with client, ThreadPoolExecutor(2) as threads:
+        first = threads.submit(call, "first")
+        assert seen.get(timeout=WAIT_S) == "first"
+        second = threads.submit(call, "second")
+        with pytest.raises(RpcError, match="while waiting for a place"):
+            call("late", timeout_s=0.05)
+        assert seen.empty()
+        release.set()
+        assert (first.result(), second.result()) == ("first", "second")
 
 
 @in_styles(ANSWERED + ONE_WAY)

@@ -2,6 +2,7 @@
 
 import socket
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.asyncio_bridge import AsyncioLoop
 from libevrpc.protocols.events import GoAway, MessageLimits
+from libevrpc.protocols.prpc.client import PrpcClient
 from libevrpc.protocols.prpc.codec import encode_reply
 from unit_test.support.channel import without_hello
 
@@ -23,6 +25,7 @@ pytestmark = pytest.mark.untraced
 
 ENDPOINT = Endpoint("peer", 1)
 OPTIONS = ConnectionOptions(MessageLimits(), calls_max=9, unsent_bytes_max=1000)
+ONE_PLACE = replace(OPTIONS, calls_max=1, calls_wait=True)
 TIMEOUT_S = 1 / 128
 """It is so short that no heartbeat makes the loop the reader, which would hide a lost wake-up."""
 READER = "channel/shared_reader"
@@ -33,9 +36,9 @@ CONNECTION = "channel/connection"
 class Line:
     """A connection to a peer that sends each byte back. Each request is therefore its own reply."""
 
-    def __init__(self, race, loop, connected=True):
+    def __init__(self, race, loop, connected=True, options=OPTIONS):
         self._race = race
-        self.connection = Connection(ENDPOINT, loop, OPTIONS, lambda _: None, without_hello)
+        self.connection = Connection(ENDPOINT, loop, options, lambda _: None, without_hello)
         self.near, self._far = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         self.ended = []
         if connected:
@@ -236,6 +239,70 @@ def test_a_call_that_begins_while_the_timer_is_set_expires_in_time(race, loop):
             race.settle()
             assert call.done
             assert call.failure.errno == Errno.TIMED_OUT
+
+
+@pytest.fixture
+def narrow_line(race, loop, monkeypatch):
+    """Give a function that makes a line with one place, on which the peer has answered."""
+
+    def make():
+        line = Line(race, loop, options=ONE_PLACE)
+        line.future()
+        line.answer_all()
+        line.ended.clear()
+        return closing(line)
+
+    monkeypatch.setattr(PrpcClient, "with_timeout", lambda engine, reply, timeout_s: reply)
+    return make
+
+
+@pytest.mark.parametrize("kind", ["blocking", "awaited"])
+@pytest.mark.parametrize("ending", ["reply", Errno.CANCELLED])
+def test_a_call_that_begins_to_wait_as_a_place_becomes_free_gets_it(
+    race, narrow_line, start, kind, ending
+):
+    for _ in race.schedules(PENDING):
+        with narrow_line() as line:
+            call = line.future()
+            endings = {
+                "reply": partial(line.send, line.take_requests()),
+                Errno.CANCELLED: partial(line.connection.cancel, call),
+            }
+            race.run(partial(start, line, kind), endings[ending])
+            line.answer_all()
+            assert line.ended == [ending, "reply"]
+
+
+@pytest.mark.parametrize("ending", [Errno.CLOSED, Errno.STOPPING])
+def test_a_call_that_begins_to_wait_at_the_end_fails_once(race, narrow_line, start, ending):
+    for _ in race.schedules(PENDING, CONNECTION):
+        with narrow_line() as line:
+            line.future()
+            line.take_requests()
+            end = {Errno.CLOSED: partial(line.connection.close, "closed")}
+            race.run(partial(start, line, "awaited"), end.get(ending, line.connection.retire))
+            race.settle()
+            assert line.ended == [ending] * (2 if ending is Errno.CLOSED else 1)
+
+
+def test_a_place_is_given_only_after_the_server_was_told_of_a_cancel(
+    race, narrow_line, start, monkeypatch
+):
+    def withdraw(connection, call, expired):
+        placed.append([each for each in connection.pending.calls.values() if not each.unplaced])
+
+    monkeypatch.setattr(Connection, "_withdraw", withdraw)
+    for _ in race.schedules(PENDING):
+        with narrow_line() as line:
+            placed = []
+            call = line.future()
+            line.take_requests()
+            start(line, "awaited")
+            race.settle()
+            race.run(partial(line.connection.cancel, call))
+            line.answer_all()
+            assert placed == [[]]
+            assert line.ended.count("reply") == 1
 
 
 @pytest.fixture

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from libevrpc.errors import Errno, ProtocolError
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta, StreamSettings
-from libevrpc.net.pieces import LONG_BYTES, Frame
+from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
 from libevrpc.protocols.engine import IDLE, ClientEngine, Sender
 from libevrpc.protocols.events import (
     UNARY,
@@ -25,8 +26,10 @@ from libevrpc.protocols.events import (
     Writable,
 )
 from libevrpc.protocols.prpc.codec import (
+    HEADER,
     HEADER_BYTES,
     META_ROOM_BYTES,
+    TIMEOUT_MS_MAX,
     Offer,
     decode_wrapped,
     encode_request,
@@ -117,6 +120,18 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
     def takes_frames(self) -> bool:
         """See `ClientEngine`."""
         return self._hello_sent
+
+    @property
+    def unsent_cancels(self) -> int:
+        """See `ClientEngine`."""
+        return len(self._cancelled)
+
+    def with_timeout(self, prepared: Frame | Offer, timeout_s: float) -> Frame | Offer:
+        """See `ClientEngine`."""
+        timeout_ms = max(1, math.ceil(timeout_s * 1000.0))
+        if isinstance(prepared, Offer):
+            return Offer(_with_timeout(prepared.frame, timeout_ms), prepared.streams)
+        return _with_timeout(prepared, timeout_ms)
 
     def request(self, call: Sender, prepared: Frame | Offer) -> Frame:
         """See `ClientEngine`. The first request that has room for the hello carries it."""
@@ -332,6 +347,19 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
             self.emit(stream, DATA, half_close=True)
         self.events.append(StreamOpened(stream.id, accepted.writable))
         return stream.streams == UNARY
+
+
+def _with_timeout(frame: Frame, timeout_ms: int) -> Frame:
+    """Return the frame of a request with another time-out."""
+    first, *rest = frame.parts if isinstance(frame, Pieces) else (frame,)
+    magic, body_bytes, meta_bytes = HEADER.unpack_from(first)
+    meta_end = HEADER_BYTES + meta_bytes
+    meta = RpcMeta.FromString(bytes(first[HEADER_BYTES:meta_end]))
+    meta.request.timeout_ms = min(timeout_ms, TIMEOUT_MS_MAX)
+    changed = meta.SerializeToString()
+    header = HEADER.pack(magic, body_bytes - meta_bytes + len(changed), len(changed))
+    start = b"".join((header, changed, first[meta_end:]))
+    return Pieces(start, *rest) if rest else start
 
 
 def internal_request(method: str, call_id: int, body: bytes) -> Frame:
