@@ -13,6 +13,7 @@ import socket
 import ssl
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from math import inf
 from typing import Any
 
 from libevrpc.clock import monotonic_s
@@ -259,7 +260,11 @@ class TlsSocket(socket.socket):
 
 
 class AcceptedSocket(TlsSocket):
-    """A server's end, which finds out from the first bytes whether the client uses TLS."""
+    """A server's end, which finds out from the first bytes whether the client uses TLS.
+
+    Attributes:
+        handshake_s: when the client last sent a part of its handshake, unless that has failed.
+    """
 
     def __init__(self, sock: socket.socket, server: ServerTls, peer: str) -> None:
         super().__init__(sock, server.context(), None)
@@ -267,6 +272,7 @@ class AcceptedSocket(TlsSocket):
         self._peer = peer
         self._first: bytes | None = b""
         self._failed = False
+        self.handshake_s = -inf
 
     def _begin(self, data: bytes) -> bytes:
         if self._first is not None:
@@ -278,7 +284,10 @@ class AcceptedSocket(TlsSocket):
             self.plaintext = not data.startswith(HELLO)
         if self.plaintext:
             return data
-        return b"" if self._failed else self._decrypt(data)
+        if self._failed:
+            return b""
+        self.handshake_s = monotonic_s()
+        return self._decrypt(data)
 
     def fail(self, error: ssl.SSLError) -> bytes:
         """See `TlsSocket.fail`; a failed handshake is only logged."""
@@ -287,6 +296,7 @@ class AcceptedSocket(TlsSocket):
             return super().fail(error)
         # Read on until the client closes: a reset would destroy the alert on its way there.
         self._failed = True
+        self.handshake_s = -inf
         self.shutdown(socket.SHUT_WR)
         return b""
 

@@ -233,9 +233,14 @@ class MessagesLost:
 
 @dataclass(frozen=True, slots=True)
 class Handshake:
-    """The peer has sent a valid message that is no call, with this token."""
+    """The peer has sent a valid message that is no call, with this token.
+
+    Attributes:
+        precedes_call: a call is likely to follow, perhaps only after the answer to this message.
+    """
 
     token: bytes | None = field(default=None, repr=False)
+    precedes_call: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,8 +61,7 @@ if TYPE_CHECKING:
     from libevrpc.protocols.http.routes import HttpRoutes
 
 FIRST_CALL_S = 0.5
-"""For so long, a new connection without a call is expected to bring one. A stop would not wait
-longer than its `STOP_NOTICE_S`."""
+"""For so long, a stop holds back the GOAWAY of a new connection that has not brought a call."""
 _OK = encode_fields([("grpc-status", "0")])
 _SPELLINGS = encode_fields([ACCEPT_ENCODING]), encode_fields([ACCEPT_ENCODING_OF_OTHERS])
 _GOAWAY_PING = b"goaway\0\0"
@@ -116,7 +115,7 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
         self._plain_http: PlainHttp | None = None
         self._goaway_id: int | None = None  # The last GOAWAY has named this stream.
         self._first_call_due_s = clock() + FIRST_CALL_S
-        self.events.append(Handshake())
+        self.events.append(Handshake(precedes_call=True))
 
     def on_closed(self) -> None:
         """See `ServerEngine`."""

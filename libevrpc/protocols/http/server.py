@@ -150,7 +150,7 @@ class HttpServer(ServerEngine):
             self._refuse(refused, head.path if head.method == "POST" else None)
         elif head.waits:
             self.output.append(CONTINUE)
-            self.events.append(Handshake(bearer_of(head.headers)))
+            self.events.append(Handshake(bearer_of(head.headers), precedes_call=True))
         elif is_long or "transfer-encoding" in head.headers:  # the body may take long to arrive
             self.events.append(Handshake(bearer_of(head.headers)))
 
@@ -169,7 +169,7 @@ class HttpServer(ServerEngine):
             self.events.append(self._routes.page_request(target, request, answer))
         elif isinstance(target, Upgrade):
             self.output.append(target.greeting)
-            self.events.append(Handshake())
+            self.events.append(Handshake(precedes_call=True))
             self._switch(self._connection.rest(), target.open(bearer_of(head.headers) or b""))
         elif isinstance(target, HttpReply):
             self._refuse(target, head.path if head.method == "POST" else None)

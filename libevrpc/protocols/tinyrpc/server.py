@@ -134,7 +134,7 @@ class TinyServer(ServerEngine):
         self._timeout_ms = -(-option.handle_timeout_ns // _NS_PER_MS)
         if answer := self._codec.option_answer():  # gee-rpc has none
             self.output.append(answer)
-        self.events.append(Handshake(self._token))
+        self.events.append(Handshake(self._token, precedes_call=True))
 
     def _request(self, call: _Call) -> Request:
         service, _, method = call.name.rpartition(".")

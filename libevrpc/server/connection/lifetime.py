@@ -6,17 +6,22 @@ import logging
 import random
 from collections.abc import Callable, Container
 from math import inf
+from typing import TYPE_CHECKING
 
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, StatusCode
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import Transport
 from libevrpc.protocols import engine
 from libevrpc.protocols.engine import IDLE
+from libevrpc.protocols.events import Handshake
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.table import STOPPING, CallTable, Interruption
 from libevrpc.server.connection.engines import Engines
 from libevrpc.server.connection_timers import TIMEOUT_NOTICE_S, ConnectionTimers, TimerLimits
 from libevrpc.system import system
+
+if TYPE_CHECKING:
+    from libevrpc.net.tls import AcceptedSocket
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +34,8 @@ must not delay the stop."""
 _NEXT_BYTES_S = 0.1
 """How long the rest of a message, or the first message after a connect, is waited for before the
 connection counts as idle."""
+_ROUND_TRIP_S = 1.5
+"""How long a peer in a handshake may take for its next step, which may need the server's answer."""
 
 
 class Lifetime:
@@ -38,20 +45,23 @@ class Lifetime:
         on_timed_out: counts a connection that its timers end.
 
     Attributes:
-        handshake_s: when the peer last sent a message that is no call.
+        tls: the socket, if its port has TLS.
     """
 
     __slots__ = (
         "_acknowledged_bytes",
+        "_call_due_s",
         "_calls",
         "_delivered_s",
         "_engines",
         "_goaway_sent_s",
+        "_handshake_s",
+        "_last_number",
         "_on_timed_out",
         "_timer",
         "_transport",
-        "handshake_s",
         "timers",
+        "tls",
     )
 
     def __init__(
@@ -67,7 +77,10 @@ class Lifetime:
         self._calls = calls
         self._on_timed_out = on_timed_out
         self.timers = ConnectionTimers(limits, transport.loop.now_s, random.random())
-        self.handshake_s = _NEVER_S
+        self.tls: AcceptedSocket | None = None
+        self._handshake_s = _NEVER_S  # when the peer last sent a message that is no call
+        self._call_due_s = _NEVER_S  # until when a call is expected to follow that message
+        self._last_number = 0  # of the newest call before that message
         self._goaway_sent_s: float | None = None
         self._timer: Timer | None = None
         self._acknowledged_bytes = 0  # at the last check
@@ -178,12 +191,21 @@ class Lifetime:
 
     # -- idleness -----------------------------------------------------------------------
 
+    def note_handshake(self, handshake: Handshake) -> None:
+        """Note a message that is no call. It is the first message, unless a token is missing."""
+        now_s = self._transport.loop.now_s
+        self._call_due_s = now_s + _ROUND_TRIP_S if handshake.precedes_call else _NEVER_S
+        self._last_number = self._calls.last_number
+        if self._calls.credentials.accepts(handshake.token):
+            self.timers.message_received = True
+            self._handshake_s = now_s
+
     def is_idle(self, except_call: ServerCall | None = None) -> bool:
         """Return True if no call but `except_call` is in flight, no reply waits, and no request
         is arriving.
 
-        A request may be arriving if part of a message is there, and shortly after a connect or a
-        handshake.
+        A request may be arriving if part of a message is there, shortly after a connect, and for a
+        round trip after each step of a handshake.
         """
         excepted = except_call is not None and except_call in self._calls.in_flight.copy().values()
         unsent = self._transport.unsent_bytes or self._engines.unsent_bytes
@@ -191,12 +213,25 @@ class Lifetime:
             return False
         timers = self.timers
         now_s = self._transport.loop.now_s
+        if self._is_in_handshake(now_s):
+            return False
         if self._awaits_last_request() and now_s - timers.last_read_s < STOP_NOTICE_S:
             return False
-        begun = timers.message_received and now_s - self.handshake_s >= _NEXT_BYTES_S
+        begun = timers.message_received and now_s - self._handshake_s >= _NEXT_BYTES_S
         if begun and not self._engines.partial:
             return True
         return now_s - timers.last_read_s >= _NEXT_BYTES_S
+
+    def _is_in_handshake(self, now_s: float) -> bool:
+        """Return True if the peer has just taken a step of TLS or of a preface, and not called yet.
+
+        A peer that has sent nothing is not waited for: a client's first bytes need no answer.
+        """
+        if now_s < self._call_due_s:
+            return self._calls.last_number == self._last_number
+        if self.tls is None or self.timers.message_received:
+            return False
+        return now_s < self.tls.handshake_s + _ROUND_TRIP_S
 
     def _awaits_last_request(self) -> bool:
         """Return True if a child stops whose peer can learn of that only from a further reply.

@@ -247,10 +247,8 @@ class Session(SessionCore):
                     calls.reject(request, error, answered)
                 case Cancelled(correlation_id):
                     calls.cancel(correlation_id)
-                # A handshake counts as the first message, unless a token is missing.
-                case Handshake(token) if calls.credentials.accepts(token):
-                    self.timers.message_received = True
-                    self.lifetime.handshake_s = now_s
+                case Handshake():
+                    self.lifetime.note_handshake(event)
                 # A hello is answered at once: the call that it came with may take an hour.
                 case Hello(_, token) if calls.credentials.accepts(token):
                     ending = calls.host.stopping or calls.credentials.revoked_s < inf
@@ -269,7 +267,7 @@ class Session(SessionCore):
                 case Close():
                     self.transport.finish("its protocol closes here")
                 case _:
-                    assert isinstance(event, Handshake | Hello | MessagesLost), event
+                    assert isinstance(event, Hello | MessagesLost), event
 
     def _after_read(self, has_events: bool, read_bytes: int) -> None:
         """Update the timers, and decide how the next bytes are read."""

@@ -23,6 +23,7 @@ class TlsCheck:
         self._sock = sock
         self._session = session
         self._passed = False
+        session.lifetime.tls = sock
 
     def on_bytes(self, data: bytes) -> None:
         """See `TransportOwner`."""
