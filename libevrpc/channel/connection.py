@@ -150,7 +150,7 @@ class Connection(ConnectionState):
         with self.pending.keeping_place():
             self._reader.clean_up(call)
             if self.down is None:
-                self._withdraw(call, True)
+                self._withdraw(call, False)
 
     # -- see `PendingOwner` -------------------------------------------------------------
 
@@ -235,8 +235,9 @@ class Connection(ConnectionState):
 
     def _withdraw(self, call: ClientCall, expired: bool) -> None:
         with self._state_lock:
+            was_waiting = call.unplaced or call in self._queued
             self._queued.pop(call, None)
-        if (binding := self._binding) is not None and not call.unplaced:
+        if (binding := self._binding) is not None and not was_waiting:
             binding.act(self._engine.cancel, call.correlation_id, expired)
             binding.transport.copy_borrowed()  # the server may still get the rest, and run the call
 

@@ -556,7 +556,7 @@ class ClientEngine(Engine):
         return b""
 
     def cancel(self, correlation_id: int, expired: bool) -> None:
-        """Give up a call; the server needs no notice if it knows that the call has `expired`."""
+        """Give up a call, because it has `expired` or because its caller has cancelled it."""
 
     def recall(self, correlation_ids: Sequence[int]) -> None:
         """Ask the server to refuse these calls of one `LateCalls`, unless it has started them."""

@@ -118,3 +118,60 @@ def test_a_nested_call_inherits_what_is_left(world, site, work, rpc_serve, wire)
     deadline_s = world.now_s + 4
     with RpcClient(rpc_serve(Front()).address, wire=wire) as client:
         assert client.call("Front.ask", timeout_s=4) == pytest.approx(deadline_s, abs=0.005)
+
+
+class Store:
+    def __init__(self):
+        self.values = []
+
+    async def write(self, value):
+        await asyncio.sleep(0.5)
+        self.values.append(value)
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+@pytest.mark.parametrize("has_hello", [False, True])
+def test_calls_that_expire_on_a_stalled_link_do_not_run(world, site, has_hello):
+    served = site.serve(store := Store())
+    link, client = world.link(served.address), site.client()
+    link.delay_s = 0.05
+    if has_hello:
+        client.call("Store.write", "first")
+    writes = [client.future("Store.write", "late", timeout_s=2) for _ in range(1000)]
+    if not has_hello:
+        world.advance(0.11)  # the connection is made, and the requests are on their way
+    link.cut()
+    assert {each.exception().code for each in writes} == {StatusCode.DEADLINE_EXCEEDED}
+    link.mend()
+    world.advance(5)
+    assert "late" not in store.values
+    statistics = served.server.statistics()
+    assert (statistics.expired, statistics.cancelled) == (1000, 0)
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_the_nested_stream_of_a_delayed_request_expires_with_its_caller(world, site, rpc_serve):
+    class Back:
+        async def watch(self):
+            yield await asyncio.sleep(5)
+
+    class Front:
+        def relay(self):
+            try:
+                list(nested.stream("Back.watch"))
+            except RpcError as error:
+                codes.append(error.code)
+
+    codes = []
+    link = world.link(site.serve(Front()).address)
+    with RpcClient(rpc_serve(Back()).address) as nested:
+        client = site.client()
+        with pytest.raises(RpcError, match="UNIMPLEMENTED"):  # this call connects
+            client.call("Front.missing")
+        link.cut()
+        call = client.future("Front.relay", timeout_s=2)
+        world.advance(0.5)
+        link.mend()
+        assert call.exception().code is StatusCode.DEADLINE_EXCEEDED
+        world.advance(0.1)  # by the server's own clock, the call would have 0.4 s more
+        assert codes == [StatusCode.DEADLINE_EXCEEDED]

@@ -51,13 +51,15 @@ from libevrpc.protocols.prpc.extensions import (
     read_hello,
     read_idle,
     read_late,
+    reads_expiries,
 )
 from libevrpc.protocols.prpc.streams import DATA, RAW_KEY, RST, PrpcEngine, StreamState
 from libevrpc.protocols.windows import Windows
 
-CANCELS_MAX = 64
-"""Cancelled calls remembered until the server's hello, which shows that it supports cancels. The
-server runs further ones to their end."""
+CANCELS_MAX = 32_768
+"""Cancelled and expired calls remembered until the server's hello, which shows that it supports
+cancels. The server runs further ones to their end. A brpc server never sends a hello, so this also
+bounds the memory of its connection, to about 2 MiB."""
 FIRST_FEEDBACK_S = 0.25
 """See `PrpcClient.send_data`."""
 _INTERNAL_TIMEOUT_MS = 1000
@@ -94,7 +96,14 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
             no message before its acceptance.
     """
 
-    __slots__ = ("_cancelled", "_eager", "_extended", "_has_inquired", "_hello_sent")
+    __slots__ = (
+        "_cancelled",
+        "_eager",
+        "_extended",
+        "_has_inquired",
+        "_hello_sent",
+        "_tells_expiries",
+    )
 
     def __init__(
         self,
@@ -109,7 +118,8 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         self._hello_sent = False
         self._extended = False  # the server has sent its hello; otherwise it may be brpc's
         self._has_inquired = False
-        self._cancelled: list[int] = []
+        self._tells_expiries = False  # earlier servers would count such calls as cancelled
+        self._cancelled: dict[int, bool] = {}  # by the id of each call, whether it has expired
         if token:
             signed = encode_signed(INTERNAL_SERVICE, "Ping", PING_ID, token, _INTERNAL_TIMEOUT_MS)
             self.output.append(signed)
@@ -203,19 +213,20 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         """See `ClientEngine`."""
         if self.drop_queue(correlation_id):  # the server has not got the whole request
             return
-        # The server knows of the deadline, but would go on sending a long reply.
-        is_news = not expired or bool(self.decoder.fragmented)
-        if is_news and len(self._cancelled) < CANCELS_MAX:
-            self._cancelled.append(correlation_id)
+        if len(self._cancelled) < CANCELS_MAX:
+            self._cancelled[correlation_id] = expired
         if self._extended:
             self._send_cancels()
 
     def _send_cancels(self) -> None:
-        while self._cancelled:
-            from libevrpc.gen.internal_pb2 import CancelRequest  # few programs cancel calls
+        for call_id, expired in self._cancelled.items():
+            # Even an earlier server must be told, if it would go on sending a long reply.
+            if not expired or self._tells_expiries or self.decoder.fragmented:
+                from libevrpc.gen.internal_pb2 import CancelRequest  # few programs cancel calls
 
-            body = CancelRequest(correlation_id=self._cancelled.pop(0)).SerializeToString()
-            self.output.append(internal_request("Cancel", PING_ID, body))
+                body = CancelRequest(correlation_id=call_id, expired=expired).SerializeToString()
+                self.output.append(internal_request("Cancel", PING_ID, body))
+        self._cancelled.clear()
 
     def recall(self, correlation_ids: Sequence[int]) -> None:
         """See `ClientEngine`."""
@@ -246,6 +257,7 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
                 self._extended = True
                 self.awaits_peer = False
                 self.peer_reads_fragments = read_fragments_id(fields) > 0
+                self._tells_expiries = reads_expiries(fields)
                 self.events.append(Hello(timeout_s))
                 self._send_cancels()
             if GOAWAY_FIELD in fields:

@@ -8,7 +8,8 @@ stops, further notices offer the calls that it may not finish, which the client 
 process also offers a call that waits while another process of its server is idle.
 
 If both hellos have the key `fragments`, both ends also use the extensions of transfers: fragments,
-windows that grow, and messages before a stream is accepted.
+windows that grow, and messages before a stream is accepted. If the server's hello has the key
+`expiries`, the client also tells it of the calls that expire.
 
 A brpc server that copies the metadata of its requests to calls of its own sends our fields, too.
 So a field alone does not prove that its sender supports the extensions.
@@ -63,15 +64,22 @@ _CLIENT_TIMEOUT_MS_MAX = 86_400_000
 _OWN_IDS_END = 1 << 32
 
 
-def hello_field(client_timeout_s: float = 30.0, fragments_id: int = 0) -> str:
+def hello_field(
+    client_timeout_s: float = 30.0, fragments_id: int = 0, expiries: bool = False
+) -> str:
     """Return the value of a hello. A client's time-out has no meaning: each server has its own.
 
     Args:
         fragments_id: announces fragments, unless it is 0. It is the correlation id of the request
             with the client's hello, so that a copy of the field in another request announces none.
+        expiries: announces that the server reads the field `expired` of a cancel.
     """
     text = f"version={HELLO_VERSION};client_timeout_ms={int(client_timeout_s * 1000.0)}"
-    return f"{text};fragments={fragments_id}" if fragments_id else text
+    if fragments_id:
+        text += f";fragments={fragments_id}"
+    if expiries:
+        text += ";expiries=1"
+    return text
 
 
 def read_hello(user_fields: Mapping[str, str] | None) -> float | None:
@@ -89,6 +97,11 @@ def read_hello(user_fields: Mapping[str, str] | None) -> float | None:
 def read_fragments_id(user_fields: Mapping[str, str]) -> int:
     """Return the `fragments_id` of a valid hello."""
     return _hello_numbers(user_fields).get("fragments", 0)
+
+
+def reads_expiries(user_fields: Mapping[str, str]) -> bool:
+    """Return `expiries` of a valid hello."""
+    return _hello_numbers(user_fields).get("expiries") == 1
 
 
 def _hello_numbers(user_fields: Mapping[str, str] | None) -> dict[str, int]:

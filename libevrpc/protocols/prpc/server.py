@@ -190,7 +190,8 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         """See `ServerEngine`."""
         if not self._greeted:
             self._greeted = True
-            fields = {HELLO_FIELD: hello_field(client_timeout_s, self._fragments_id)}
+            expiries = self._fragments_id > 0  # a client without fragments sends no expiries
+            fields = {HELLO_FIELD: hello_field(client_timeout_s, self._fragments_id, expiries)}
             if self._fragments_id:
                 self.peer_reads_fragments = True
                 self.decoder.fragmented = {}

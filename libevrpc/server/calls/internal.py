@@ -50,8 +50,8 @@ class Peer(Protocol):
     def expect_heartbeats(self) -> None:
         """Note that it has sent a heartbeat."""
 
-    def cancel(self, correlation_id: int) -> bool:
-        """End its calls with this id; return False if there are none."""
+    def cancel(self, correlation_id: int, expired: bool) -> bool:
+        """End its calls with this id, as `expired` or cancelled; return False if there are none."""
 
     def recall(self, correlation_ids: Collection[int]) -> None:
         """Refuse those of its calls with these ids that still wait for a worker."""
@@ -66,7 +66,8 @@ def _ping(request: internal_pb2.PingRequest, peer: Peer) -> internal_pb2.PingRes
 
 
 def _cancel(request: internal_pb2.CancelRequest, peer: Peer) -> internal_pb2.CancelResponse:
-    return internal_pb2.CancelResponse(found=peer.cancel(request.correlation_id))
+    found = peer.cancel(request.correlation_id, request.expired)
+    return internal_pb2.CancelResponse(found=found)
 
 
 def _recall(request: internal_pb2.RecallRequest, peer: Peer) -> internal_pb2.RecallResponse:

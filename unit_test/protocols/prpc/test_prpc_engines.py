@@ -31,7 +31,7 @@ from libevrpc.protocols.events import (
     Writable,
 )
 from libevrpc.protocols.prpc import codec, streams
-from libevrpc.protocols.prpc.client import CANCELS_MAX, FIRST_FEEDBACK_S, PrpcClient
+from libevrpc.protocols.prpc.client import FIRST_FEEDBACK_S, PrpcClient
 from libevrpc.protocols.prpc.codec import PrpcDecoder, PrpcEncoder, StreamFrame
 from libevrpc.protocols.prpc.extensions import NOTICE_ID, PING_ID
 from libevrpc.protocols.prpc.server import (
@@ -157,17 +157,47 @@ def test_only_the_reply_to_a_probe_is_an_event():
     assert events_of(pair.client, codec.encode_reply(NOTICE_ID, b"", user_fields={"a": "b"})) == []
 
 
-def test_a_bounded_number_of_cancels_waits_for_the_hello():
+def test_a_bounded_number_of_cancels_waits_for_the_hello(monkeypatch):
     pair = Pair(greeted=False)
-    pair.client.cancel(1000, expired=True)
-    for call_id in range(CANCELS_MAX + 5):
-        pair.client.cancel(call_id, expired=False)
+    monkeypatch.setattr("libevrpc.protocols.prpc.client.CANCELS_MAX", 3)
+    for call_id in range(5):
+        pair.client.cancel(call_id, expired=call_id == 1)
     assert pair.to_server() == []
-    pair.server.greet(30.0, False)
-    pair.to_client()
+    hello = {"evrpc-hello": "version=1;client_timeout_ms=30000;expiries=1"}
+    events_of(pair.client, codec.encode_reply(NOTICE_ID, b"", user_fields=hello))
     pair.client.cancel(77, expired=False)
     cancelled = [CancelRequest.FromString(each.payload) for each in pair.to_server()]
-    assert [each.correlation_id for each in cancelled] == [*range(CANCELS_MAX), 77]
+    assert [each.correlation_id for each in cancelled] == [0, 1, 2, 77]
+    assert [each.expired for each in cancelled] == [False, True, False, False]
+
+
+def test_a_server_that_does_not_announce_expiries_is_told_only_of_cancels():
+    pair = Pair(greeted=False)
+    pair.client.cancel(1, expired=True)
+    pair.client.cancel(2, expired=False)
+    hello = {"evrpc-hello": "version=1;client_timeout_ms=30000"}
+    events_of(pair.client, codec.encode_reply(NOTICE_ID, b"", user_fields=hello))
+    pair.client.cancel(3, expired=True)
+    [request] = pair.to_server()
+    assert CancelRequest.FromString(request.payload) == CancelRequest(correlation_id=2)
+
+
+@pytest.mark.parametrize("streams", [None, UNARY])
+@pytest.mark.parametrize("size", [1, 100_000])
+def test_only_the_time_out_of_a_prepared_request_is_changed(size, streams):
+    def prepared(timeout_ms):
+        encoder, extras = codec.PrpcEncoder("Foo", "add"), RequestExtras(b"more", streams=streams)
+        return encoder.encode(7, bytes(size), timeout_ms, {"a": "b"}, extras)
+
+    def meta_and_body(request):
+        frame = bytes(getattr(request, "frame", request))
+        _, body_bytes, meta_bytes = codec.HEADER.unpack_from(frame)
+        meta_end = codec.HEADER_BYTES + meta_bytes
+        meta = RpcMeta.FromString(frame[codec.HEADER_BYTES : meta_end])
+        return type(request), body_bytes, meta, frame[meta_end:]
+
+    changed = Pair().client.with_timeout(prepared(60_000), 0.0991)
+    assert meta_and_body(changed) == meta_and_body(prepared(100))
 
 
 def test_the_adapter_recognizes_both_magics():
