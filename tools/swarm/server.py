@@ -1,0 +1,96 @@
+"""Make the server that `libevrpc serve` runs, with a service that lets the player look inside."""
+
+import asyncio
+import ctypes
+import gc
+import os
+import threading
+
+import libevrpc
+from libevrpc import RpcServer
+from swarm.drawing import LONG_S, MIB
+from swarm.protobuf_service import DESCRIPTOR, ProtobufSwarm
+from swarm.service import Swarm, onward_clients
+from swarm.stage import stage
+
+NODE_VARIABLE = "SWARM_NODE"
+
+
+class HeapFigures(ctypes.Structure):
+    """Is glibc's `struct mallinfo2`, with names for the two fields that count used bytes."""
+
+    _fields_ = (
+        ("before", ctypes.c_size_t * 4),
+        ("mapped", ctypes.c_size_t),
+        ("between", ctypes.c_size_t * 2),
+        ("allocated", ctypes.c_size_t),
+        ("after", ctypes.c_size_t * 2),
+    )
+
+
+def process_holdings() -> dict[str, int]:
+    """Return the threads, descriptors and memory that this process holds.
+
+    Workers do not count, because they stay once they have started.
+    """
+    gc.collect()
+    names = [each.name for each in threading.enumerate() if each.name.startswith("libevrpc-")]
+    holdings = {
+        "threads": sum(not name.startswith("libevrpc-work") for name in names),
+        "descriptors": len(os.listdir("/proc/self/fd")),
+    }
+    # Resident memory would count what the allocator keeps for reuse. glibc has this since 2.33.
+    if (mallinfo := getattr(ctypes.CDLL(None), "mallinfo2", None)) is not None:
+        mallinfo.restype = HeapFigures
+        heap = mallinfo()
+        holdings["mib"] = (heap.mapped + heap.allocated) // MIB
+    return holdings
+
+
+@libevrpc.service(name="Control")
+class Control:
+    """Shows the state of one process. Only `hold` needs a worker."""
+
+    def __init__(self, server: RpcServer) -> None:
+        self._server = server
+        self._released = threading.Event()
+        self._holders: list[int] = []
+
+    async def work(self) -> dict[str, int]:
+        """Return the server's counts of work, without this call."""
+        statistics = self._server.statistics()
+        counts = {"in_flight": statistics.in_flight - 1, "waiting": statistics.waiting}
+        # The swarm also runs on earlier releases, which lack this count.
+        if (unfinished := getattr(statistics, "unfinished", None)) is not None:
+            counts["unfinished"] = unfinished - 1
+        return counts
+
+    async def holdings(self) -> dict[str, int]:
+        return process_holdings() | {"tasks": len(asyncio.all_tasks())}
+
+    async def close_clients(self) -> None:
+        while onward_clients:
+            await onward_clients.popitem()[1].close()
+
+    def hold(self) -> None:
+        """Occupy a worker until `release` is called."""
+        self._holders.append(threading.get_ident())
+        self._released.wait(LONG_S)
+
+    async def count_held(self) -> int:
+        return len(self._holders)
+
+    async def release(self) -> None:
+        self._released.set()
+
+
+def make_server() -> RpcServer:
+    """Return the server of the node that the environment names."""
+    port = stage().ports(int(os.environ[NODE_VARIABLE]))[0]
+    server = RpcServer(f"{stage().host}:{port}", **stage().server_settings())
+    typed = Swarm()
+    server.add_object(typed)
+    server.add_service(ProtobufSwarm(typed), DESCRIPTOR, inline=["inline"])
+    server.add_object(Control(server))
+    gc.freeze()  # This keeps the collections of `process_holdings` short.
+    return server
