@@ -69,6 +69,7 @@ class Callers:
     """Calls until `finish`. Its methods belong to the player's loop."""
 
     def __init__(self) -> None:
+        self._warm = threading.Event()
         self._over = threading.Event()
         places = itertools.product((False, True), IDENTITIES)
         self._clients = {place: self._new_client(*place) for place in places}
@@ -82,10 +83,11 @@ class Callers:
         if "awaited" in styles:
             self._threads.append(threading.Thread(target=self._run_tasks, daemon=True))
 
-    def start(self) -> None:
-        """Start the callers."""
+    async def start(self) -> None:
+        """Start the callers, and wait until a first call has ended, which imports many modules."""
         for thread in self._threads:
             thread.start()
+        await asyncio.to_thread(self._warm.wait)
 
     async def finish(self) -> None:
         """Let each caller finish its call. The clients stay open."""
@@ -121,6 +123,7 @@ class Callers:
             # Nothing else slows a sender of one-way calls, which would fill the server's queue.
             rests = style == "oneway" or count % 5 == 0
             yield draw_call(dice, f"{identity}{number}-{count}", style, client), rests
+            self._warm.set()
 
     def _block(self, number: int, styles: list[Style]) -> None:
         for call, rests in self._calls(number, styles):

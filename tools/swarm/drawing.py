@@ -143,7 +143,7 @@ def draw(seed: int) -> Setup:
         idle_s=dice.maybe(0.15, 2.0),
         delay_s=dice.maybe(0.35, 0.002, 0.02),
         batch_wait_s=dice.maybe(0.4, 0.01),
-        switch_s=dice.maybe(0.4, 0.00002),
+        switch_s=dice.maybe(0.3, 0.0002),
     )
     if setup.backlog is None:
         return setup

@@ -123,9 +123,9 @@ class Faults:
         count = min(int(3 * places[method] * FLOOD_S / FLOOD_SLEEP_S), FLOOD_CALLS_MAX)
         settings = stage().direct_settings()
         # A retry would change the order of the calls. Only a connection's age makes one necessary.
-        retries = {} if setup.age_s else {"retries_max": 0}
+        ordered = settings if setup.age_s else settings | {"retries_max": 0}
         with (
-            RpcClient(address, **settings, **retries) as flooder,
+            RpcClient(address, **ordered) as flooder,
             RpcClient(address, **settings) as bystander,
         ):
             flooder.call("Control.work")  # This opens the connection.

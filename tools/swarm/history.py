@@ -111,6 +111,10 @@ class History:
         """Write an event without a buffer, so that a SIGKILL does not lose it."""
         os.write(self._descriptor, msgspec.json.encode(event) + b"\n")
 
+    def close(self) -> None:
+        """Close the file."""
+        os.close(self._descriptor)
+
 
 def read_history(path: Path) -> list[Event]:
     """Return the events of a file, in the order in which they were written."""

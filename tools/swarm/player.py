@@ -26,7 +26,7 @@ async def play(nodes: list[Node]) -> None:
     first_holdings = process_holdings()
 
     callers = Callers()
-    callers.start()
+    await callers.start()
     await Faults(nodes, callers).play()
     await callers.finish()
 

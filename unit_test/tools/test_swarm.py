@@ -1,0 +1,182 @@
+"""The swarm draws every feature, its checks report bad histories, and a few seeds pass."""
+
+import shutil
+import sys
+from pathlib import Path
+from typing import get_args
+
+import pytest
+from msgspec import ValidationError
+from msgspec.structs import fields, replace
+from swarm.checks import check_history, check_log
+from swarm.drawing import Backlog, Edition, Fault, Method, Service, Setup, Style, draw
+from swarm.history import Began, Called, Event, Finished, History, Struck, Violation, read_history
+from swarm.runs import run
+
+PLAIN = Setup(seed=0)
+NEW_SERVER = replace(PLAIN, server_edition="0.4")
+FEW_PLACES = replace(PLAIN, client_places=2)
+ONE_WORKER = replace(PLAIN, workers=1)
+PID = 7
+CUT = Struck("cut", 0, began_s=10, ended_s=10)
+REFUSED = {"status": "RESOURCE_EXHAUSTED", "errno": 2004}
+EXPIRED = {"status": "DEADLINE_EXCEEDED", "errno": 1008}
+BROKEN = {"status": "UNAVAILABLE", "errno": 1014, "text": "it closed the connection"}
+
+
+def call(name: str = "a1", **facts) -> Called:
+    return Called(name, **{"began_s": 10, "ended_s": 11, "received": 1, **facts})
+
+
+def ran(name: str = "a1", run: int = 0, interrupted: bool = False) -> list[Event]:
+    """Return the events of a handler. Handlers begin in the order of their `run`."""
+    return [Began(name, PID, run, at_s=10 + run), Finished(PID, run, interrupted)]
+
+
+def flood(first_run: int, second_run: int) -> list[Event]:
+    calls = [call("a1", role="flood", began_s=9), call("a2", role="flood")]
+    return [*calls, *ran("a1", first_run), *ran("a2", second_run)]
+
+
+def kinds(setup: Setup, events: list[Event]) -> list[str]:
+    return [each.kind for each in check_history(setup, events)]
+
+
+# -- drawing ----------------------------------------------------------------------------
+
+
+def test_a_seed_always_draws_the_same_setup_and_no_other_seed_does() -> None:
+    setups = [draw(seed) for seed in range(100)]
+    assert setups == [draw(seed) for seed in range(100)]
+    assert len({replace(each, seed=0) for each in setups}) == 100
+
+
+def test_each_feature_is_on_in_some_seeds_and_off_in_others() -> None:
+    setups = [draw(seed) for seed in range(300)]
+    for name in {each.name for each in fields(Setup)} - {"seed", "seconds"}:
+        assert len({getattr(each, name) for each in setups}) > 1, name
+    for name, kind in {
+        "services": Service,
+        "methods": Method,
+        "styles": Style,
+        "faults": Fault,
+    }.items():
+        for value in get_args(kind):
+            assert {value in getattr(each, name) for each in setups} == {False, True}, value
+    assert {each.backlog for each in setups} == {None, *get_args(Backlog)}
+    editions = {(each.server_edition, each.client_edition) for each in setups}
+    assert len(editions) == len(get_args(Edition)) ** 2
+
+
+@pytest.mark.parametrize("change", [{"tsl": True}, {"faults": ["flood"]}, {"workers": "2"}])
+def test_a_mistaken_change_is_refused(change: dict) -> None:
+    with pytest.raises(ValidationError):
+        PLAIN.changed(change)
+
+
+# -- checks -----------------------------------------------------------------------------
+
+
+def test_a_history_returns_its_events(tmp_path: Path) -> None:
+    events = [*ran(), call(text="two\nlines"), CUT, Violation("reply", "text")]
+    history = History(tmp_path / "history")
+    for event in events:
+        history.add(event)
+    history.close()
+    assert read_history(tmp_path / "history") == events
+
+
+@pytest.mark.parametrize(
+    ("kind", "setup", "events"),
+    [
+        ("reply", PLAIN, [Violation("reply", "as a caller has recorded it")]),
+        ("ran twice", PLAIN, [call(), *ran(), *ran(run=1)]),
+        ("onward call ran twice", PLAIN, [call(**EXPIRED, timeout_s=1), *ran("a1/onward")]),
+        ("ran although refused", replace(PLAIN, limit=2), [call(**REFUSED), *ran()]),
+        ("OK without a run", PLAIN, [call()]),
+        ("OK although failed or truncated", PLAIN, [call(method="down", count=3), *ran()]),
+        ("OK although failed or truncated", PLAIN, [call(fails=True), *ran()]),
+        ("error of another call", PLAIN, [call(status="NOT_FOUND", fails=True, text="a2")]),
+        (
+            "messages lost before an error",
+            PLAIN,
+            [call(status="NOT_FOUND", fails=True, text="a1", method="down", count=3)],
+        ),
+        ("late", PLAIN, [call(**EXPIRED, method="down", timeout_s=0.1, ended_s=18)]),
+        ("early", PLAIN, [call(**EXPIRED, method="down", timeout_s=2)]),
+        ("one-way call lost", PLAIN, [call(style="oneway")]),
+        ("one-way call lost", PLAIN, [call(style="oneway", role="backlog"), CUT]),
+        ("one-way call interrupted", PLAIN, [call(style="oneway"), *ran(interrupted=True), CUT]),
+        ("handler never finished", PLAIN, [Began("a1", PID, 0, at_s=10)]),
+        (
+            "expired call was committed",
+            PLAIN,
+            [call(**EXPIRED, role="stalled", timeout_s=1), *ran()],
+        ),
+        ("order", ONE_WORKER, flood(1, 0)),
+        ("failed with DEADLINE_EXCEEDED", NEW_SERVER, [call(**EXPIRED, ended_s=50)]),
+        ("failed with RESOURCE_EXHAUSTED", NEW_SERVER, [call(**REFUSED)]),
+        ("failed with RESOURCE_EXHAUSTED", PLAIN, [call(**REFUSED, timeout_s=1)]),
+        (
+            "failed with RESOURCE_EXHAUSTED",
+            replace(PLAIN, limit=2),
+            [call(**REFUSED, role="probe")],
+        ),
+        (
+            "failed with RESOURCE_EXHAUSTED",
+            replace(FEW_PLACES, client_edition="0.4"),
+            [call(**REFUSED)],
+        ),
+        ("failed with UNAVAILABLE", PLAIN, [call(**BROKEN), replace(CUT, fault="sigterm")]),
+        ("failed with UNAVAILABLE", PLAIN, [call(**BROKEN), replace(CUT, began_s=12)]),
+        ("failed with UNAVAILABLE", PLAIN, [call(**BROKEN, idempotent=True), CUT]),
+        ("failed with CANCELLED", PLAIN, [call(status="CANCELLED")]),
+        ("failed with KeyError", PLAIN, [call(status="KeyError")]),
+    ],
+)
+def test_a_bad_history_is_reported(kind: str, setup: Setup, events: list[Event]) -> None:
+    assert kinds(setup, events) == [kind]
+
+
+@pytest.mark.parametrize(
+    ("setup", "events"),
+    [
+        (PLAIN, [call(), *ran()]),
+        (PLAIN, [call(idempotent=True), *ran(), *ran(run=1)]),
+        (PLAIN, [call(**BROKEN), CUT]),
+        (PLAIN, [call(style="oneway"), CUT]),
+        (PLAIN, [call(status="CANCELLED", closed=True)]),
+        (PLAIN, [Began("a1", PID, 0, at_s=10), replace(CUT, fault="sigkill", killed=PID)]),
+        (PLAIN, [call(**EXPIRED, role="stalled", timeout_s=1), *ran(interrupted=True)]),
+        (PLAIN, [call(**EXPIRED, timeout_s=2, received=0)]),
+        (NEW_SERVER, [call(**REFUSED, timeout_s=1)]),
+        (FEW_PLACES, [call(**REFUSED)]),
+        (replace(FEW_PLACES, client_edition="0.4"), [call(**REFUSED, style="future")]),
+        (ONE_WORKER, flood(0, 1)),
+        (PLAIN, flood(1, 0)),
+    ],
+)
+def test_what_a_rule_or_a_fault_explains_is_not_reported(setup: Setup, events: list[Event]) -> None:
+    assert kinds(setup, events) == []
+
+
+def test_errors_and_abandoned_work_in_a_log_are_reported() -> None:
+    lines = ["WARNING a slow call", "ERROR a handler failed", "WARNING the stop cuts off calls"]
+    found = check_log("server.log", "\n".join(lines))
+    assert [each.text for each in found] == [f"server.log: {line}" for line in lines[1:]]
+
+
+# -- seeds ------------------------------------------------------------------------------
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+@pytest.mark.skipif(
+    sys.platform != "linux" or not shutil.which("openssl"), reason="needs Linux and openssl"
+)
+@pytest.mark.parametrize("seed", [2, 3, 4])
+def test_a_seed_has_no_violation(seed: int, tmp_path: Path) -> None:
+    result = run(draw(seed), tmp_path)
+    assert result.violations == []
+    assert any(each.role == "load" and each.status == "OK" for each in result.calls)
