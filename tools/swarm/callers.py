@@ -19,7 +19,7 @@ from swarm.stage import IDENTITIES, stage, without_zeros
 
 THREADS = 8
 TASKS = 8
-BURST_S = 0.25
+BURST_S = 0.125
 """Callers that rest all resume at a multiple of this time, so their calls come in bursts."""
 TRICKLE_S = 8.0
 """How long a slow response stream would last if nothing enforced its deadline."""
@@ -121,7 +121,7 @@ class Callers:
             style = dice.choice(styles)
             client = self._clients[style == "awaited", identity]
             # Nothing else slows a sender of one-way calls, which would fill the server's queue.
-            rests = style == "oneway" or count % 5 == 0
+            rests = style == "oneway" or count % 10 == 0
             yield draw_call(dice, f"{identity}{number}-{count}", style, client), rests
             self._warm.set()
 

@@ -90,10 +90,12 @@ class Checker:
                 yield "error of another call"
             elif call.reads_stream and call.received != call.count:
                 yield "messages lost before an error"
-        elif not call.closed and not self._may_fail(call):
+        elif not self._may_fail(call):
             yield f"failed with {call.status}"
 
     def _may_fail(self, call: Called) -> bool:
+        if call.closed and call.status in ("CANCELLED", "UNAVAILABLE", "UsageError"):
+            return True
         match call.status:
             case "CANCELLED":
                 return call.cancels
