@@ -16,7 +16,8 @@ LATE_S = 4.0
 """How long after its deadline a call may end, on a busy machine."""
 EARLY_S = 0.01
 """How long before its deadline a stream may expire, since the wire rounds timeouts."""
-REFUSALS = (1011, 2003, 2004)
+STOPPING = 2003
+REFUSALS = (1011, STOPPING, 2004)
 """The error numbers which promise that the handler has not run."""
 ALARMING = re.compile(r"ERROR|CRITICAL|Traceback|Fatal Python error|Warning:|the stop cuts off")
 
@@ -121,6 +122,8 @@ class Checker:
         return bool(setup.unsent or (setup.client_places and not waits))
 
     def _may_find_no_server(self, call: Called) -> bool:
+        if call.errno == STOPPING:
+            return not call.is_patient  # It had no time left for a retry.
         if call.role != "load":
             return False
         if "no server of" in call.text:

@@ -130,8 +130,9 @@ def test_a_history_returns_its_events(tmp_path: Path) -> None:
         ("failed with UNAVAILABLE", PLAIN, [call(**BROKEN), replace(CUT, fault="sigterm")]),
         ("failed with UNAVAILABLE", PLAIN, [call(**BROKEN), replace(CUT, began_s=12)]),
         ("failed with UNAVAILABLE", PLAIN, [call(**BROKEN, idempotent=True), CUT]),
+        ("failed with UNAVAILABLE", PLAIN, [call(status="UNAVAILABLE", errno=2003)]),
         ("failed with CANCELLED", PLAIN, [call(status="CANCELLED")]),
-        ("failed with KeyError", PLAIN, [call(status="KeyError")]),
+        ("failed with KeyError", PLAIN, [call(status="KeyError", closed=True)]),
     ],
 )
 def test_a_bad_history_is_reported(kind: str, setup: Setup, events: list[Event]) -> None:
@@ -150,6 +151,7 @@ def test_a_bad_history_is_reported(kind: str, setup: Setup, events: list[Event])
         (PLAIN, [call(**EXPIRED, role="stalled", timeout_s=1), *ran(interrupted=True)]),
         (PLAIN, [call(**EXPIRED, timeout_s=2, received=0)]),
         (NEW_SERVER, [call(**REFUSED, timeout_s=1)]),
+        (PLAIN, [call(status="UNAVAILABLE", errno=2003, timeout_s=1)]),
         (FEW_PLACES, [call(**REFUSED)]),
         (replace(FEW_PLACES, client_edition="0.4"), [call(**REFUSED, style="future")]),
         (ONE_WORKER, flood(0, 1)),
