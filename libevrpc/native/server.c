@@ -177,7 +177,7 @@ static void count_duration(PyObject *histogram, double seconds) {
 static PyObject *remove_work(Table *self, PyObject *call) {
   PyObject *unfinished = checked(GET(self->host, unfinished), &PyDict_Type);
   if (unfinished) Py_XDECREF(pop(unfinished, call));
-  if (IS(self->host, stopping)) DO(wake_stop, SELF);
+  if (IS(self->host, stopping)) DO(wake_stop, self->host);
   return result_of(Py_None);
 }
 

@@ -139,9 +139,7 @@ def draw(seed: int) -> Setup:
         unsent=dice.maybe(0.25, 1, 2),
         long_bytes=dice.maybe(0.6, 100_000, 600_000, 5 * MIB),
         hedge_s=dice.maybe(0.3, 0.01),
-        # A server closes an old connection that has sent nothing yet, and thus fails calls that are
-        # on their way. The ages are therefore longer than any stall.
-        age_s=dice.maybe(0.35, 2.0, 2.5, 3.0),
+        age_s=dice.maybe(0.35, 0.3, 1.0, 2.0),
         idle_s=dice.maybe(0.15, 2.0),
         delay_s=dice.maybe(0.35, 0.002, 0.02),
         batch_wait_s=dice.maybe(0.4, 0.01),

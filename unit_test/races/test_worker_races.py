@@ -1,4 +1,4 @@
-"""The worker pool, whose workers take jobs without its lock: each job runs once."""
+"""The worker pool runs each job once."""
 
 from dataclasses import dataclass
 from functools import partial

@@ -60,7 +60,10 @@ class LoneTable:
         loop.cancel = self.timers.remove
         loop.poller.at_home = False
         executors = SimpleNamespace(
-            start=self.started.append, has_room=lambda *_: True, count_waiting_inline=lambda _: 0
+            start=self.started.append,
+            has_room=lambda *_: True,
+            count_waiting_inline=lambda _: 0,
+            withdraw=lambda _: False,
         )
         methods = MethodTable().with_entries([self.entry])
         self.history = CallHistory()

@@ -51,6 +51,8 @@ ADVICE = (
 )
 ADMISSION = (
     CallTable.screen,
+    CallTable._start_if_room,  # noqa: SLF001
+    CallHost.admits,
     CallTable._limit_error,  # noqa: SLF001
     CallTable._equip,  # noqa: SLF001
     CallPolicy.admit,
@@ -64,26 +66,30 @@ ADMISSION_FLAGS = (
     ServerEngine.decide_shortcuts,
 )
 ADMISSION_EXEMPT = {
-    "listed above": "_limit_error() _equip() admit() update_shortcut()",
+    "listed above": "_start_if_room() _limit_error() _equip() admit() update_shortcut()",
     "`admit` does the same": "find() name in_flight calls_max enter() start()",
-    "`admit` skips only where no worker is waited for": "has_room()",
+    "`admit` skips only where no worker is waited for": "has_room() admits()",
+    "only while calls wait for a worker": "are_recent() refuses_excess queue is_async timeout_ms",
     "only while the credentials are not settled": "check() admits_certificates now_s",
     "only with access rules": "identities() _callers_of() isdisjoint() service method",
     "only at the limit on calls": "_count_exempt()",
     "only with a limiter": "acquire() release limit lock owner",
-    "only with streams": "stream_counts() open_stream() append() _on_stream_end",
+    "only with streams": "stream_counts() open_stream() append()",
     "only with a gate": "gate() close",
-    "only with `log_calls`": "_log_request()",
+    "only with `log_calls`": "log_request()",
     "only at a stop": "repeats_refusals",
     "only for internal methods": "_answer_internal()",
     "they decide nothing": "refuse() error() from_errno() label peer host entry request",
 }
 """Why a name that no flag depends on cannot matter for a request that takes the shortcut."""
-ENDING = (CallTable.record, ServerCall.release, ServerCall.run_end_hooks)
+ENDING = (CallTable.record, CallHost.count_end, ServerCall.release, ServerCall.run_end_hooks)
 ENDING_EXEMPT = {
-    "listed above": "release() run_end_hooks()",
-    "`finish` checks the same": "within_limit() arrived_s returned_s slow_call_s",
+    "listed above": "count_end() release() run_end_hooks()",
+    "`finish` checks the same": "within_limit() arrived_s returned_s slow_call_s remove_work()",
+    "only for calls that have not run": "withdraw()",
+    "only after `quick_share` of the time, or with a limiter": "deadline_limiter watch()",
     "only for errors": "add_error() add_move() answered cancel() cancel_error() code on_ended()",
+    "only for expired calls": "expired_at_caller",
     "only for slow calls": "add_slow() streams",
     "they decide nothing": "entry history lock peer request started_s",
 }
@@ -113,13 +119,16 @@ def count_decisions(function):
 def test_a_step_that_may_be_skipped_gains_no_rule_unnoticed():
     """A rule can do without new names, if it combines known ones or calls a plain function."""
     reviewed = {
-        "screen": 24,
+        "screen": 22,
+        "_start_if_room": 11,
+        "admits": 9,
         "_limit_error": 15,
-        "_equip": 11,
-        "admit": 16,
-        "acquire": 4,
-        "record": 31,
-        "release": 4,
+        "_equip": 12,
+        "admit": 13,
+        "acquire": 6,
+        "record": 14,
+        "count_end": 27,
+        "release": 6,
         "run_end_hooks": 2,
     }
     assert {each.__name__: count_decisions(each) for each in ADMISSION + ENDING} == reviewed, ADVICE

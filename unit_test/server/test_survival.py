@@ -12,7 +12,7 @@ import sys
 import threading
 import traceback
 import weakref
-from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -42,7 +42,7 @@ def test_a_failure_of_ours_ends_the_connection_and_not_the_worker(serve, monkeyp
 
 def test_a_worker_survives_a_job_that_raises(caplog):
     pool, ran = WorkerPool(1, 10), threading.Event()
-    pool.submit([SimpleNamespace(run=run, fast=False, returned_s=0.0) for run in (fail, ran.set)])
+    pool.submit([mock.Mock(run=run, fast=False, returned_s=0.0) for run in (fail, ran.set)])
     assert ran.wait(WAIT_S)
     pool.stop()
     assert "worker failed" in caplog.text

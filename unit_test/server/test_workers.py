@@ -13,6 +13,7 @@ from collections import Counter
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -176,7 +177,7 @@ def test_no_more_handlers_run_than_there_are_workers(start, workers):
 def test_a_worker_that_is_slow_to_wake_counts_against_the_limit(monkeypatch):
     monkeypatch.setattr(WorkerPool, "_work", lambda *_: None)
     pool = WorkerPool(2, 10)
-    pool.submit([None] * 5)
+    pool.submit([object() for _ in range(5)])
     for _ in range(5):
         pool.wake_if_stalled()
     assert pool.threads == 2
@@ -203,7 +204,7 @@ def test_a_worker_that_cannot_be_started_is_tried_again(monkeypatch, caplog, err
     pool, ran = WorkerPool(1, 10), threading.Event()
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
-        pool.submit([SimpleNamespace(run=ran.set, fast=True)])
+        pool.submit([mock.Mock(run=ran.set, fast=True)])
     assert "worker 0 cannot be started" in caplog.text
     assert pool.may_stall()
     wait_until(lambda: pool.wake_if_stalled() or ran.is_set())
@@ -323,7 +324,7 @@ def test_a_call_gets_another_worker_while_the_first_one_logs(
 def test_a_lone_call_waits_for_a_worker_that_only_has_its_reply_to_send(monkeypatch):
     monkeypatch.setattr("libevrpc.server.executors.workers._PATIENCE_S", WAIT_S)
     pool, begun, released = WorkerPool(2, 10), threading.Event(), threading.Event()
-    job = SimpleNamespace(fast=True, may_block=False, returned_s=1.0)
+    job = mock.Mock(fast=True, may_block=False, returned_s=1.0)
     job.run = lambda: begun.set() or released.wait(WAIT_S)
     pool.submit([job])
     assert begun.wait(WAIT_S)

@@ -31,18 +31,21 @@ class Limiter:
 
     Args:
         owner: what an error text calls it, if several methods share it.
+
+    Attributes:
+        has_refused: a call has found no place. A subclass resets it after each window.
     """
 
     def __init__(self, limit: int, owner: str = "") -> None:
         self.limit = limit
         self.owner = owner
         self.in_flight = 0
-        self._refused = False
+        self.has_refused = False
 
     def acquire(self, timeout_s: float = inf) -> bool:
         """Take a place for a call with this time-out; return False if there is none."""
         if self.in_flight >= self.limit:
-            self._refused = True
+            self.has_refused = True
             return False
         self.in_flight += 1
         return True
@@ -126,7 +129,7 @@ class AutoLimiter(Limiter):
     ) -> None:
         """Free a place, and set the limit at the end of a window."""
         super().release(admitted_s, now_s, measured)
-        if self._refused and self._is_filling:  # only now do calls feel the doubled limit
+        if self.has_refused and self._is_filling:  # only now do calls feel the doubled limit
             self._is_filling = False
             self._changed_s = now_s
             self._window = None
@@ -161,10 +164,10 @@ class AutoLimiter(Limiter):
         )
         if self.limit != limit:
             self._changed_s = now_s
-        if self._refused:
+        if self.has_refused:
             self._refused_s = now_s
         self._window = None
-        self._refused = False
+        self.has_refused = False
 
     def _adjust(self, found: _Measurement, now_s: float) -> None:
         before = self._before
@@ -177,7 +180,7 @@ class AutoLimiter(Limiter):
                 self._try(_Trial.HALVED, found, self.limit / 2)
             else:
                 self._settle(found, max(found.rate, before.rate), now_s)
-        elif not self._refused:
+        elif not self.has_refused:
             if self._trial is _Trial.NONE:
                 self._no_load_s = min(self._no_load_s, found.most_latency_s)
                 self.limit = max(self.limit, self._needed())

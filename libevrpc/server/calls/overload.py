@@ -10,6 +10,7 @@ A *time-out* is the whole time that a call had when it arrived. Most thresholds 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import ceil, inf
@@ -403,15 +404,14 @@ WINDOWS_EXPIRE = 3
 RISE = 0.1
 """Calls pile up if all of a window have taken longer than the median of an earlier one, by this
 share of the time-out, and at least `SLOW`. Calls that are slow by nature do not rise together."""
-SLOW = 0.55
-DOOMED = 0.95
-"""The limit begins when a new call is expected to take this share of the time-out."""
+SLOW = 0.5
+LATE = 0.87
+"""The limit begins when a new call is expected to take this share of the time-out, and admits only
+calls that are not. Refusals that began later would come after many calls that must fail."""
 TREND = 0.4
 """The rise of the latency is measured over this share of the time-out."""
-TARGET = 0.6
-"""A lowered limit admits as many calls as finish within this share of the time-out."""
-CEILING = 0.7
-"""The limit rises while calls take less than this share."""
+TARGET = 0.7
+"""If calls are late all the same, the limit admits as many as finish within this share."""
 LIMIT_MIN = 2
 
 
@@ -440,6 +440,10 @@ class _PastWindow(NamedTuple):
     finished: int
 
 
+def _rate_of(windows: Sequence[_PastWindow]) -> float:
+    return sum(each.finished for each in windows) / (windows[-1].ended_s - windows[0].began_s)
+
+
 class DeadlineLimiter(Limiter):
     """Limits an async method only while its calls pile up, as they do at a pool of connections.
 
@@ -463,14 +467,14 @@ class DeadlineLimiter(Limiter):
         self._timeout_s = inf  # of the calls for which the limit was found
         self._lowered_s = -inf
         self._refused_s = -inf
-        self._was_slow = False  # the last window exceeded `CEILING`, but had no miss
+        self._was_slow = False  # the last window exceeded `LATE`, but had no miss
         self._window: _Window | None = None
         self._past: deque[_PastWindow] = deque()
 
     def acquire(self, timeout_s: float = inf) -> bool:
         """See `Limiter`. A call with a longer time-out can wait for more of the others."""
         if self.limit and self.in_flight >= self.limit * max(1.0, timeout_s / self._timeout_s):
-            self._refused = True
+            self.has_refused = True
             return False
         self.in_flight += 1
         return True
@@ -517,25 +521,26 @@ class DeadlineLimiter(Limiter):
         older = (each for each in reversed(past) if each.ended_s <= now_s - TREND * timeout_s)
         if (earlier := next(older, None)) is None:
             return
-        late_s = DOOMED * timeout_s
-        rate = sum(each.finished for each in past) / (now_s - past[0].began_s)
+        late_s = LATE * timeout_s
+        recent = [each for each in past if each.ended_s > earlier.ended_s]
+        rate = max(_rate_of(past), _rate_of(recent))  # a rate that rises shows room for more calls
         is_late_by_number = self.in_flight > rate * late_s
         slope = (latency_s - earlier.latency_s) / (now_s - earlier.ended_s)
         is_late_by_trend = latency_s + slope * late_s > late_s
         if is_late_by_number and is_late_by_trend:
             self._timeout_s = timeout_s
             self._refused_s = now_s
-            self._lower(rate * TARGET * timeout_s, now_s)
+            self._lower(rate * late_s, now_s)
 
     def _adjust(self, window: _Window, now_s: float) -> None:
         """Follow the rate of the method, or end a limit that is of no use."""
         timeout_s = self._timeout_s
-        if self._refused:
-            self._refused = False
+        if self.has_refused:
+            self.has_refused = False
             self._refused_s = now_s
         latency_s = median_low(window.latencies_s)
         rate = window.finished / (now_s - window.began_s)
-        is_slow = latency_s > CEILING * timeout_s
+        is_slow = latency_s > LATE * timeout_s
         is_slow_in_time = is_slow and window.finished == len(window.latencies_s)
         is_slow_by_nature = is_slow_in_time and self._was_slow  # a lower limit has not helped
         self._was_slow = is_slow_in_time
@@ -545,7 +550,7 @@ class DeadlineLimiter(Limiter):
         elif is_slow:
             self._lower(min(self.limit, max(rate * TARGET * timeout_s, self.limit / 2)), now_s)
         else:
-            self.limit = max(self.limit, ceil(rate * CEILING * timeout_s))
+            self.limit = max(self.limit, ceil(rate * LATE * timeout_s))
 
     def _lower(self, limit: float, now_s: float) -> None:
         """Set the limit, and measure only the calls that it admits."""

@@ -15,7 +15,6 @@ from typing import Protocol
 
 from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.hangs import NEARLY_ALL
-from libevrpc.call.deadlines import Deadlines
 from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
@@ -36,6 +35,7 @@ from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import EndHooks
 from libevrpc.server.calls.history import CallHistory, Ending, Stages
+from libevrpc.server.calls.index import CallIndex
 from libevrpc.server.calls.internal import Connection, check_internal
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.calls.overload import WATCHED, Ticket
@@ -50,8 +50,6 @@ from libevrpc.server.services.methods import MethodEntry, MethodTable
 log = get_logger(__name__)
 
 STOPPING = "server is stopping"
-_STALE_ENTRIES_MAX = 64
-"""An index is built anew once its ended calls outnumber the others by so many."""
 _REPLY_ROOM_BYTES_MAX = 4096
 """No protocol's `reply_room_bytes` is larger."""
 
@@ -146,6 +144,64 @@ class CallHost:
             refuses_excess=Rule.REFUSES_EXCESS_CALLS.holds(self.settings.edition),
         )
 
+    def admits(self, request: Request, entry: MethodEntry, caller: object) -> bool:
+        """Return False if a call would wait too long under overload; see `CallQueue.admits`."""
+        now_s = self.loop.poller.now_s
+        if not (entry.queue.misses.are_recent(now_s) and self.limits.refuses_excess):
+            return True
+        if (
+            entry.is_async
+            or request.oneway
+            or request.streams is not None
+            or request.timeout_ms <= 0
+        ):
+            return True
+        ticket = Ticket(None, entry.queue, caller, now_s, now_s + request.timeout_ms / 1000.0)
+        return self.executors.admits(entry, ticket)
+
+    def log_request(self, request: Request, peer: str) -> ServerCallLog | None:
+        """Log a request if calls are logged; return what logs its end."""
+        if not self.settings.log_calls:
+            return None
+        call_log = ServerCallLog(*request.head.name)
+        request_bytes = len(request.payload) + len(request.attachment)
+        call_log.on_request(peer, request_bytes, request.log_id, request.timeout_ms)
+        return call_log
+
+    def count_end(self, call: ServerCall, outcome: Outcome) -> None:
+        """Add a call that has ended to the history, and cancel it if it was interrupted."""
+        peer = call.owner.peer
+        history = self.history
+        entry = call.entry
+        now_s = monotonic_s()
+        started_s = call.started_s or now_s
+        returned_s = call.returned_s or now_s
+        stages_s = Stages(started_s - call.arrived_s, returned_s - started_s, now_s - returned_s)
+        if isinstance(outcome, RpcError):
+            call.missed_deadline = call.expired_at_caller or _is_overdue(call, outcome, now_s)
+        if isinstance(outcome, _Moved):
+            history.add_move()
+            call.failed = True  # so that a limiter does not take its time for that of a run
+        elif isinstance(outcome, Interruption):
+            outcome.on_ended()
+            reason = call.cancel_error()
+            expired = reason.code is StatusCode.DEADLINE_EXCEEDED
+            ending: Ending = "expired" if expired else "cancelled"
+            fault = _ends_in_fault(call, outcome, now_s)
+            history.add_error(ending, entry, peer, reason, stages_s, fault=fault)
+            call.cancel(reason)
+        elif isinstance(outcome, RpcError):
+            call.failed = True
+            fault = _ends_in_fault(call, outcome, now_s)
+            history.add_error("failed", entry, peer, outcome, stages_s, fault=fault)
+        elif now_s - call.arrived_s > self.settings.slow_call_s and not any(entry.streams):
+            history.add_slow(entry, peer, stages_s)
+
+    def wake_stop(self) -> None:
+        """Let a stopping loop check its work, unless more is left than the call that stops it."""
+        if len(self.unfinished) <= 1:
+            self.loop.wake()
+
 
 class Interruption(RpcError):  # noqa: N818 - it is never raised
     """Ends a call whose handler has not: its deadline, its caller, its token or a stop.
@@ -204,7 +260,6 @@ class TableCore:
     record: Callable[[ServerCall, Outcome], Outcome | None]
     respond_when_full: Callable[[ServerCall, Outcome], None]
     fail_connection: Callable[[BaseException], None]
-    wake_stop: Callable[[], None]
 
     def __init__(
         self,
@@ -325,7 +380,7 @@ class TableCore:
         host = self.host
         host.unfinished.pop(call, None)  # before `stopping` is read: a stop does the reverse
         if host.stopping:
-            self.wake_stop()
+            host.wake_stop()
 
 
 class CallTable(TableCore):
@@ -352,7 +407,7 @@ class CallTable(TableCore):
         self.abandoned = False
         self.lock = Lock()
         self._timer: Timer | None = None
-        self._index: _CallIndex | None = None
+        self._index: CallIndex | None = None
         self._end_hooks: EndHooks | None = None
 
     # -- admission ----------------------------------------------------------------------
@@ -390,7 +445,7 @@ class CallTable(TableCore):
         """Start a call that may be made, unless its method has too many."""
         host = self.host
         limiter = entry.limiter  # read once: another thread may turn a `DeadlineLimiter` off
-        error = self._overload_error(request, entry)
+        error = None if host.admits(request, entry, self) else _overloaded(entry)
         if error is None and limiter is not None:
             error = host.policy.acquire(limiter, entry, request)
         if error is not None:
@@ -399,23 +454,6 @@ class CallTable(TableCore):
         call = self.enter(request, entry)
         self._equip(call, token_name, limiter)
         host.executors.start(call)
-
-    def _overload_error(self, request: Request, entry: MethodEntry) -> RpcError | None:
-        """Refuse the calls that have waited too long; return an error if a new one would too."""
-        now_s = self.poller.now_s
-        if not (entry.queue.misses.are_recent(now_s) and self.host.limits.refuses_excess):
-            return None
-        if (
-            entry.is_async
-            or request.oneway
-            or request.streams is not None
-            or request.timeout_ms <= 0
-        ):
-            return None
-        ticket = Ticket(None, entry.queue, self, now_s, now_s + request.timeout_ms / 1000.0)
-        if self.host.executors.admits(entry, ticket):
-            return None
-        return _overloaded(entry)
 
     def _limit_error(self, request: Request, entry: MethodEntry) -> RpcError | None:
         # Other protocols are still served, since their clients do not repeat a refused call.
@@ -447,17 +485,14 @@ class CallTable(TableCore):
         if token_name:
             call.token_name = token_name
         if self.settings.log_calls:
-            call.call_log = self._log_request(request)
+            call.call_log = self.host.log_request(request, self.peer)
         if limiter is not None:
             call.on_release = partial(self.host.policy.release, limiter)
         call.update_shortcut()
         if request.streams is not None:
             call.stream = self.owner.open_stream(request)
             if any(entry.streams):
-                call.stream.on_end.append(partial(self._on_stream_end, call))
-
-    def _on_stream_end(self, call: ServerCall, _: object) -> None:
-        self.finish(call, Interruption.silent("cancelled by the caller"))
+                call.stream.on_end.append(partial(_on_stream_end, call))
 
     def _answer_internal(self, request: Request, entry: MethodEntry) -> None:
         """Answer a heartbeat, a cancel, a question about the services or a command: no calls."""
@@ -493,20 +528,12 @@ class CallTable(TableCore):
         internal = isinstance(entry, MethodEntry) and entry.internal
         fault = not internal and error.errno != Errno.STOPPING and is_fault(error)
         self.host.history.add_error("refused", entry, self.peer, error, fault=fault)
-        if not internal and (call_log := self._log_request(request)):
+        if not internal and (call_log := self.host.log_request(request, self.peer)):
             call_log.on_reply(error)
         if error.code is StatusCode.UNAUTHENTICATED and error.errno == Errno.STOPPING:
             self.owner.send_goaway()  # see `PeerCredentials.check`
         if not answered:
             self.owner.respond(request, error)
-
-    def _log_request(self, request: Request) -> ServerCallLog | None:
-        if not self.settings.log_calls:
-            return None
-        call_log = ServerCallLog(*request.head.name)
-        request_bytes = len(request.payload) + len(request.attachment)
-        call_log.on_request(self.peer, request_bytes, request.log_id, request.timeout_ms)
-        return call_log
 
     # -- the end of a call: thread-safe -------------------------------------------------
 
@@ -514,7 +541,7 @@ class CallTable(TableCore):
         """Check, count, log and release a call that has ended; return what to send, if anything."""
         try:
             outcome = call.within_limit(outcome)
-            self._count_end(call, outcome)
+            self.host.count_end(call, outcome)
             if (limiter := call.entry.deadline_limiter) is not None:
                 self.host.policy.watch(limiter, call, not isinstance(outcome, RpcError))
             if not call.started_s:
@@ -527,38 +554,6 @@ class CallTable(TableCore):
         if isinstance(outcome, Interruption) and not outcome.answered:
             return None
         return outcome
-
-    def _count_end(self, call: ServerCall, outcome: Outcome) -> None:
-        history = self.host.history
-        entry = call.entry
-        now_s = monotonic_s()
-        started_s = call.started_s or now_s
-        returned_s = call.returned_s or now_s
-        stages_s = Stages(started_s - call.arrived_s, returned_s - started_s, now_s - returned_s)
-        if isinstance(outcome, RpcError):
-            call.missed_deadline = call.expired_at_caller or _is_overdue(call, outcome, now_s)
-        if isinstance(outcome, _Moved):
-            history.add_move()
-            call.failed = True  # so that a limiter does not take its time for that of a run
-        elif isinstance(outcome, Interruption):
-            outcome.on_ended()
-            reason = call.cancel_error()
-            expired = reason.code is StatusCode.DEADLINE_EXCEEDED
-            ending: Ending = "expired" if expired else "cancelled"
-            fault = _ends_in_fault(call, outcome, now_s)
-            history.add_error(ending, entry, self.peer, reason, stages_s, fault=fault)
-            call.cancel(reason)
-        elif isinstance(outcome, RpcError):
-            call.failed = True
-            fault = _ends_in_fault(call, outcome, now_s)
-            history.add_error("failed", entry, self.peer, outcome, stages_s, fault=fault)
-        elif now_s - call.arrived_s > self.settings.slow_call_s and not any(entry.streams):
-            history.add_slow(entry, self.peer, stages_s)
-
-    def wake_stop(self) -> None:
-        """Let a stopping loop check its work, unless more is left than the call that stops it."""
-        if len(self.host.unfinished) <= 1:
-            self.host.loop.wake()
 
     def within_limit(self, request: Request, outcome: Outcome) -> Outcome:
         """See `CallOwner`."""
@@ -801,8 +796,8 @@ class CallTable(TableCore):
             self._timer = None
             self._index = None
 
-    def _indexed(self) -> _CallIndex:
-        self._index = self._index or _CallIndex(self.in_flight)
+    def _indexed(self) -> CallIndex:
+        self._index = self._index or CallIndex(self.in_flight)
         self._index.update(self.last_number)
         return self._index
 
@@ -816,6 +811,10 @@ def _log_outcome(call_log: ServerCallLog, request: Request, outcome: Outcome) ->
         call_log.on_reply(len(outcome))
     else:
         call_log.on_reply(None)
+
+
+def _on_stream_end(call: ServerCall, _: object) -> None:
+    call.owner.finish(call, Interruption.silent("cancelled by the caller"))
 
 
 def _overloaded(entry: MethodEntry) -> RpcError:
@@ -841,40 +840,3 @@ def _ends_in_fault(call: ServerCall, error: RpcError, now_s: float) -> bool:
     if _is_overdue(call, error, now_s):
         return not (call.started_s and any(call.entry.streams))  # a stream may be meant to last
     return not isinstance(error, Interruption) and is_fault(error)
-
-
-class _CallIndex:
-    """Finds calls by deadline and by id. A call is entered only if it is in flight at a search."""
-
-    __slots__ = ("_by_id", "_entries", "_in_flight", "_last_number", "deadlines")
-
-    def __init__(self, in_flight: dict[int, ServerCall]) -> None:
-        self._in_flight = in_flight
-        self.deadlines = Deadlines(in_flight)
-        self._by_id: dict[int, list[int]] = {}
-        self._entries = 0
-        self._last_number = 0
-
-    def update(self, last_number: int) -> None:
-        """Enter the calls that have come since the last update."""
-        in_flight = self._in_flight
-        first = self._last_number + 1
-        if self._entries > 2 * len(in_flight) + _STALE_ENTRIES_MAX:
-            self._by_id = {}
-            self._entries = 0
-            self.deadlines = Deadlines(in_flight)
-            first = 1
-        numbers: Collection[int] = range(first, last_number + 1)
-        if len(numbers) > len(in_flight):  # the shorter of the two is searched
-            numbers = list(in_flight)
-        for number in numbers:
-            if number >= first and (call := in_flight.get(number)) is not None:
-                self.deadlines.add(number, call.deadline_s)
-                self._by_id.setdefault(call.request.correlation_id, []).append(number)
-                self._entries += 1
-        self._last_number = last_number
-
-    def find_id(self, correlation_id: int, pop: bool = False) -> list[ServerCall]:
-        """Return the calls with this id; with `pop`, for the last time."""
-        numbers = (self._by_id.pop if pop else self._by_id.get)(correlation_id, ())
-        return [call for number in numbers if (call := self._in_flight.get(number)) is not None]

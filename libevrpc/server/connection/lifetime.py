@@ -107,9 +107,11 @@ class Lifetime:
         # A peer is only asked to replace an old connection. Closing it could cut off a request, and
         # brpc's clients then fail all calls until their health check (Socket::OnFailed).
         if now_s >= timers.old_at_s:
+            # The first call of a new connection may still be on its way.
+            is_silent = now_s - timers.last_read_s >= _ROUND_TRIP_S
             if timers.heartbeats or self._engines.lack_heartbeats:
                 self.send_goaway(IDLE)
-            elif not timers.message_received and self.is_idle():
+            elif not timers.message_received and is_silent and self.is_idle():
                 transport.finish("it is too old")
         # Clients of 0.1.0 never confirm the end of a stream, and must become idle all the same.
         busy = self._unanswered(closed_streams=False) or (

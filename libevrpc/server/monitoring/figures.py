@@ -74,17 +74,22 @@ class Figures:
     processes: Sequence[ProcessRow] = ()
 
     def packed(self) -> tuple[Any, ...]:
-        """Return them in the types of msgpack."""
+        """Return them in the types of msgpack, except for `counts.unfinished`.
+
+        A parent spawns children of a newer release after an upgrade, and the parents of 0.3.0 read
+        exactly these values. So a further counter travels in a message of its own.
+        """
         tables = list(self.methods.items()), list(self.errors.items())
-        return astuple(self.counts), self.state, *tables, self.families, self.processes
+        return astuple(self.counts)[:-1], self.state, *tables, self.families, self.processes
 
     @classmethod
-    def unpacked(cls, values: tuple[Any, ...]) -> Figures:
+    def unpacked(cls, values: tuple[Any, ...], unfinished: int) -> Figures:
         """Return the figures that `packed` has returned, after msgpack has read them as tuples."""
-        (*counters, times, moved, unfinished), state, methods, errors, families, processes = values
-        counters += tuple(MethodStatistics(*each) for each in times), moved, unfinished
+        (*counters, times, moved), state, methods, errors, families, processes = values
+        counters += tuple(MethodStatistics(*each) for each in times), moved
+        counts = ServerStatistics(*counters)
         return cls(
-            ServerStatistics(*counters),
+            replace(counts, unfinished=max(unfinished, counts.in_flight)),
             state,
             {name: MethodFigures(*each) for name, each in methods},
             dict(errors),

@@ -102,6 +102,7 @@ class Parent:
         self._lock = threading.Lock()
         self._numbers = itertools.count()
         self.answers: dict[int, Inbox[tuple[int, Any]]] = {}
+        self.unfinished = 0  # of all processes; it arrives before their figures
 
     def send(self, *message: object) -> None:
         """Send a message."""
@@ -120,7 +121,7 @@ class Parent:
             RpcError: the parent does not answer, or the figures are too long.
         """
         answer = self._ask(_GATHER_S, "gather", with_families)
-        return Figures.unpacked(msgpack.unpackb(answer, use_list=False))
+        return Figures.unpacked(msgpack.unpackb(answer, use_list=False), self.unfinished)
 
     def _ask(self, timeout_s: float, question: str, *arguments: object) -> Any:
         number = next(self._numbers)
@@ -236,6 +237,8 @@ class _Child:
                     self._collecting.run(partial(self._report_families, asked))
             case "answer", asked, code, answer if answers := self._parent.answers.get(asked):
                 answers.put((code, answer))
+            case "unfinished", count:
+                self._parent.unfinished = count
             case "stop", drain_s:
                 self._stops.append(drain_s)
             case ["abort"]:
@@ -270,7 +273,9 @@ class _Child:
         return True
 
     def _report(self, asked: int) -> None:
-        self._parent.send("figures", asked, self._server.figures().packed())
+        figures = self._server.figures()
+        self._parent.send("unfinished", figures.counts.unfinished)
+        self._parent.send("figures", asked, figures.packed())
 
     def _report_families(self, asked: int) -> None:
         families: Sequence[Family] = ()

@@ -85,6 +85,7 @@ class _Child:
         self.ready_s = 0.0  # when it began to listen
         self.error = ""
         self.figures = Figures()
+        self.unfinished = 0  # it arrives before the other figures
         self.families: Sequence[Family] = ()  # the last ones that it has sent
         self.in_hooks = False
         self.is_leaving = False  # a restart has asked it to stop
@@ -347,9 +348,11 @@ class ProcessGroup:
                     child.in_hooks = running
                 case ["exiting"]:
                     child.is_exiting = True
+                case "unfinished", count:
+                    child.unfinished = count
                 case "figures", number, fields:
                     child.reported = max(child.reported, number)
-                    child.figures = Figures.unpacked(fields)
+                    child.figures = Figures.unpacked(fields, child.unfinished)
                     self._was_ready |= child.figures.state == "SERVING"
                     if self._was_ready and child.figures.state == "REGISTERING":
                         child.send("state", self._state_for_children())
@@ -374,8 +377,10 @@ class ProcessGroup:
 
     def _gather(self, child: _Child, number: int, with_families: bool) -> None:
         """Send a child the figures for a page of the common port. On a thread that may block."""
-        packed = msgpack.packb(self.figures(with_families).packed())
+        figures = self.figures(with_families)
+        packed = msgpack.packb(figures.packed())
         if len(packed) <= _UNSENT_BYTES_MAX // 2:
+            child.send("unfinished", figures.counts.unfinished)
             child.send("answer", number, 0, packed)
         else:
             text = f"the figures of all processes have more than {_UNSENT_BYTES_MAX // 2} bytes"
