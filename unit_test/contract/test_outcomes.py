@@ -186,6 +186,29 @@ def test_a_call_ends_at_its_deadline_and_its_late_result_is_dropped(way):
     wait_until(lambda: (added("calls") - 1, added("failed")) == (added("expired", "cancelled"), 0))
 
 
+@over(WITH_STREAMS, ["Worker"])
+def test_a_handler_is_work_until_it_returns_although_its_caller_has_left(way):
+    def counts():
+        found = way.site.server.statistics()
+        return found.in_flight, found.unfinished
+
+    @way.behave
+    def _(text, controller):
+        entered.set()
+        release.wait(WAIT_S)
+        return text
+
+    entered, release = threading.Event(), threading.Event()
+    wait_until(lambda: counts() == (0, 0))
+    call = way.start()
+    assert entered.wait(WAIT_S)
+    assert counts() == (1, 1)
+    call.cancel()
+    wait_until(lambda: counts() == (0, 1), WAIT_S / 2)
+    release.set()
+    wait_until(lambda: counts() == (0, 0))
+
+
 @over(WITH_STREAMS, WITH_CONTROLLER[1:])
 def test_a_cancel_reaches_the_handler_and_counts_once(way):
     seen = queue.SimpleQueue()

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import libevrpc
 from libevrpc import RpcClient, RpcError, RpcServer
+from unit_test.support.pages import report
 
 KINDS = "threads", "batches", "async_batches", "pool"
 """The methods of `Shop` that can serve only `places` calls at once."""
@@ -93,6 +94,11 @@ class Site:
     def new_client(self, **settings):
         settings = {"timeout_s": 5, "retries_max": 0} | settings
         return self._stack.enter_context(RpcClient(self.server.address, **settings))
+
+    def limit_of(self, method):
+        """Return the limit that the pages show for a method."""
+        rows = report(self.server.address, "/status")["methods"]
+        return next(each["limit"] for each in rows if each["method"] == f"Shop/{method}")
 
     def varied(self, mean_s):
         """Return a function that draws run times within 25 % of their mean."""

@@ -1,0 +1,266 @@
+"""The single decisions of a `CallQueue`. test_overload.py has their effect on a server."""
+
+from math import inf
+
+import pytest
+
+from libevrpc.server.calls.overload import (
+    STALE_PER_ARRIVAL,
+    CallQueue,
+    MethodQueue,
+    Misses,
+    RunTimes,
+    Ticket,
+)
+
+
+class Queue(CallQueue):
+    """Has one worker, and one method unless a test names another. Calls have 10 s."""
+
+    def __init__(self, **given):
+        super().__init__(1, **given)
+        self.method = MethodQueue()
+        self.skipped = []
+
+    def ticket(self, job, at_s, timeout_s=10, caller=None, method=None):
+        return Ticket(job, method or self.method, caller, at_s, at_s + timeout_s)
+
+    def put(self, *given, **options):
+        self.add(self.ticket(*given, **options))
+
+    def next(self, now_s):
+        return self.take(now_s, self.skipped)
+
+    def measure(self, run_s, runs=1, now_s=0):
+        for _ in range(runs):
+            self.method.runs.add(run_s, 10, now_s)
+
+    def miss(self, now_s, timeout_s=10):
+        self.put("missed", now_s - timeout_s, timeout_s)
+        assert self.remove("missed", now_s, is_missed=True)
+
+
+def standing(**given):
+    """Return a queue of calls of 1 s that have arrived at the seconds 0 to 9, which are their names."""
+    queue = Queue(**given)
+    queue.measure(1)
+    for second in range(10):
+        queue.put(second, second)
+    return queue
+
+
+def test_nothing_is_skipped_before_a_miss():
+    assert standing().next(9.5).job == 0
+
+
+def test_after_a_miss_a_call_needs_time_for_its_run_and_a_margin():
+    queue = standing()
+    queue.miss(9.5)
+    assert (queue.next(9.5).job, queue.skipped) == (3, [0, 1, 2])
+
+
+def test_long_after_a_miss_a_call_needs_only_time_for_its_run():
+    queue = standing()
+    queue.miss(-5)
+    assert queue.next(8.5).job == 0
+    assert queue.next(10.5).job == 4  # The first call without that time has renewed the miss.
+
+
+@pytest.mark.parametrize("is_missed", [False, True])
+def test_a_cancelled_call_and_one_without_a_deadline_are_no_miss(is_missed):
+    queue = standing()
+    queue.put("ended", 0, inf if is_missed else 10)
+    assert [queue.remove("ended", 9.5, is_missed) for _ in range(2)] == [True, False]
+    assert queue.next(9.5).job == 0
+
+
+def test_a_worker_that_finds_no_job_ends_the_overload():
+    queue = Queue()
+    queue.measure(1)
+    queue.miss(9)
+    assert queue.next(9) is None
+    for second in range(10):
+        queue.put(second, second)
+    assert queue.next(9.5).job == 0
+
+
+def test_the_miss_of_a_shorter_time_out_skips_no_call():
+    queue = standing()
+    queue.miss(9.5, timeout_s=7)
+    assert queue.next(9.5).job == 0
+
+
+def test_no_call_is_skipped_for_one_that_is_as_late():
+    queue = standing()
+    queue.miss(18.5)
+    queue.remove(9, 18.5)
+    assert queue.next(18.5).job == 0
+
+
+def test_no_call_is_skipped_that_a_worker_would_have_time_for():
+    queue = Queue()
+    queue.measure(0.01)
+    for number in range(10):
+        queue.put(number, number)
+    queue.miss(9)
+    assert queue.next(9).job == 0
+
+
+def test_a_call_that_has_hardly_waited_is_not_skipped():
+    queue = Queue()
+    queue.measure(1)
+    queue.miss(0)
+    queue.put("hurried", 0, timeout_s=0.5)
+    queue.put("patient", 0)
+    assert queue.next(0.04).job == "hurried"
+
+
+@pytest.mark.parametrize(
+    ("started_s", "returned_s", "is_missed", "counts"),
+    [
+        (9, 10.1, False, True),
+        (9, 9.9, True, True),
+        (9, 9.9, False, False),
+        (0.5, 10.1, True, False),  # It has hardly waited.
+        (2, 12.1, True, False),  # It would have been late without a wait.
+    ],
+)
+def test_a_late_run_is_a_miss_only_if_its_wait_has_caused_that(
+    started_s, returned_s, is_missed, counts
+):
+    queue = Queue()
+    queue.put("call", 0)
+    queue.note_return(queue.next(started_s), returned_s, is_missed)
+    assert queue.method.misses.concern(10) == counts
+
+
+@pytest.mark.parametrize(("probe_s", "skips"), [(0.9, True), (0.4, False)])
+def test_a_call_that_is_bound_to_miss_runs_and_may_refute_the_estimate(probe_s, skips):
+    queue = standing()
+    queue.measure(1, runs=15)
+    queue.put("newest", 9.05)
+    probe = queue.next(9.05)
+    queue.note_return(probe, 9.05 + probe_s, is_missed=False)
+    queue.next(9.05 + probe_s)
+    assert (probe.job, bool(queue.skipped)) == (0, skips)
+
+
+def test_no_miss_is_predicted_if_the_queue_can_end_in_time():
+    queue = standing()
+    queue.measure(1, runs=15)
+    queue.remove(5, 9.5)
+    assert [queue.next(9.5).job, queue.next(9.5).job] == [0, 1]
+
+
+def test_estimates_expire_and_weight_runs_by_their_length():
+    runs = RunTimes()
+    for run_s in [0.001, 2.0] * 50:
+        runs.add(run_s, 10, 0)
+    assert (runs.mean_s(39), runs.costly_s(39)) == pytest.approx((1, 2), rel=0.02)
+    assert (runs.mean_s(40), runs.costly_s(40)) == (0, 0)
+    runs.add(0.5, 10, 40)
+    assert runs.costly_s(40) == 0.5
+
+
+def test_a_miss_has_its_effect_for_as_long_as_the_overload_has_lasted():
+    def term_s(now_s):
+        misses.add(10, now_s)
+        return next(each for each in range(200) if not misses.are_recent(now_s + each))
+
+    misses = Misses()
+    assert [term_s(each) for each in (100, 105, 130, 1000)] == [10, 10, 30, 80]
+
+
+def test_short_deadlines_do_not_prolong_the_effect_of_a_miss_on_long_ones():
+    misses = Misses()
+    misses.add(10, 0)
+    misses.add(1, 9.5)
+    assert (misses.concern(12), misses.concern(13), misses.are_recent(10)) == (True, False, False)
+    misses.add(1, 10)
+    assert (misses.concern(10), misses.concern(1)) == (False, True)
+
+
+# -- early refusals -------------------------------------------------------------------------
+
+
+def admitted(queue, now_s, **options):
+    """Add calls until one is refused; return how many were admitted, 100 at most."""
+    for count in range(100):
+        if not queue.admits(ticket := queue.ticket(object(), now_s, **options), now_s):
+            return count
+        queue.add(ticket)
+    return 100
+
+
+@pytest.mark.parametrize(
+    ("run_s", "starts_together", "count"), [(0.1, 1, 16), (1, 1, 4), (1, 8, 11)]
+)
+def test_after_a_miss_a_queue_admits_a_short_wait_or_its_reserve(run_s, starts_together, count):
+    queue = Queue(starts_together=starts_together)
+    queue.measure(run_s - 1e-6)
+    queue.miss(0)
+    assert admitted(queue, 0) == count
+    assert admitted(queue, 0, timeout_s=20) == 100
+    assert admitted(queue, 10) == 100
+
+
+def test_a_full_queue_admits_the_first_calls_of_another_caller():
+    queue = Queue(takes_turns=True)
+    queue.measure(0.1 - 1e-6)
+    queue.miss(0)
+    assert [admitted(queue, 0, caller=each) for each in ("greedy", "modest")] == [16, 7]
+
+
+def test_a_method_whose_queue_has_run_empty_is_admitted_again():
+    queue = Queue()
+    queue.measure(1)
+    queue.miss(0)
+    queue.put("last", 0)
+    queue.next(0)
+    assert admitted(queue, 0) == 100
+
+
+def test_each_new_call_replaces_some_that_have_waited_far_too_long():
+    queue = Queue()
+    for number in range(12):
+        queue.put(number, number / 10)
+    assert queue.take_stale(queue.method, 4) == []
+    queue.miss(4)
+    taken = [queue.take_stale(queue.method, now_s) for now_s in (4.05, 4.05, 5)]
+    assert taken == [list(range(STALE_PER_ARRIVAL)), [8, 9, 10], [11]]
+
+
+# -- turns ----------------------------------------------------------------------------------
+
+
+def test_callers_take_turns_and_keep_their_own_order():
+    queue = Queue(takes_turns=True)
+    for job in ("a1", "a2", "a3", "b1", "b2", "c1"):
+        queue.put(job, 0, caller=job[0])
+    queue.remove("a2", 0)
+    assert [queue.next(0).job for _ in range(5)] == ["a1", "b1", "c1", "a3", "b2"]
+
+
+def test_the_method_with_fewer_workers_comes_first():
+    queue, other = Queue(takes_turns=True), MethodQueue()
+    for job in ("a1", "a2", "a3", "b1", "b2"):
+        queue.put(job, 0, method=other if job[0] == "b" else None)
+    assert [queue.next(0).job for _ in range(5)] == ["a1", "b1", "a2", "b2", "a3"]
+
+
+def test_methods_share_one_worker_by_time_and_save_none_up():
+    def run(count):
+        nonlocal now_s
+        for _ in range(count):
+            ticket = queue.next(now_s)
+            now_s += 1 if ticket.job[0] == "slow" else 0.25
+            queue.note_return(ticket, now_s, is_missed=False)
+            yield ticket.job[0]
+
+    queue, quick, now_s = Queue(takes_turns=True), MethodQueue(), 0.0
+    for number in range(30):
+        queue.put(("slow", number), 0, inf)
+    list(run(10))
+    for number in range(30):
+        queue.put(("quick", number), now_s, inf, method=quick)
+    assert list(run(15)).count("slow") == 3
