@@ -369,6 +369,7 @@ class PendingCalls(PendingCore):
         "_calls_wait",
         "_deadlines",
         "_kept_places",
+        "_missed_s",
         "_owner",
         "_places_lock",
         "_timer",
@@ -390,6 +391,7 @@ class PendingCalls(PendingCore):
         # Each call has its request, and the instant at which its wait began. A plain dict would be
         # slow to find its first key after many removals.
         self._unplaced: OrderedDict[ClientCall, tuple[Sized, float]] = OrderedDict()
+        self._missed_s = 0.0  # the longest wait for a place of a call that has then expired
         self._places_lock = threading.RLock()  # guards `_unplaced`, and `unplaced` of its calls
         self._kept_places: list[None] = []  # a counter that needs no lock
 
@@ -422,7 +424,10 @@ class PendingCalls(PendingCore):
         """Remove a call; return False if another thread already did."""
         with self._places_lock:  # a call that is just getting its place is sent first
             taken = self.calls.pop(call.correlation_id, None) is not None
-            self._unplaced.pop(call, None)
+            waiting = self._unplaced.pop(call, None)
+            if self._unplaced and monotonic_s() >= call.deadline_s:
+                waited_s = call.unplaced_s if waiting is None else call.deadline_s - waiting[1]
+                self._missed_s = max(self._missed_s, waited_s)
         self.offer_places()
         return taken
 
@@ -493,6 +498,8 @@ class PendingCalls(PendingCore):
             if call.correlation_id not in self.calls:
                 return True  # the thread that has taken the call ends it
             is_first = not self._unplaced
+            if is_first:
+                self._missed_s = 0.0
             call.unplaced = True
             self._unplaced[call] = (frame, monotonic_s())
         if is_first:  # a place may have become free before `needs_places` is set
@@ -525,15 +532,15 @@ class PendingCalls(PendingCore):
             self.loop.post(self._give_places)
 
     def _give_places(self) -> None:
-        """Send the oldest unplaced calls while there are places. Loop thread."""
+        """Send unplaced calls while there are places. Loop thread."""
         while True:
             with self._places_lock:
                 self.needs_places = bool(self._unplaced)  # before the places are counted
                 places = self._owner.count_places(self.in_flight) + len(self._kept_places)
                 if not self._unplaced or places >= self.calls_max:
                     return
-                call, (frame, since_s) = self._unplaced.popitem(last=False)
                 now_s = monotonic_s()
+                call, (frame, since_s) = self._unplaced.popitem(last=self._is_overloaded(now_s))
                 if now_s >= call.deadline_s or call.correlation_id not in self.calls:
                     continue  # its timer or its thread is about to end it
                 call.unplaced = False
@@ -542,6 +549,16 @@ class PendingCalls(PendingCore):
                     continue
                 call.unplaced = True
             self.settle(call, self._owner.send_failure())
+
+    def _is_overloaded(self, now_s: float) -> bool:
+        """Return True if the next place goes to the newest call instead of the oldest one.
+
+        Once waiting makes calls expire, the oldest would get each place just before its deadline.
+        The expiry of a call with much less time shows no overload.
+        """
+        oldest, (_, since_s) = next(iter(self._unplaced.items()))
+        timeout_s = oldest.deadline_s - since_s
+        return min(self._missed_s, now_s - since_s) > timeout_s / 2
 
     # -- deadlines: loop thread ---------------------------------------------------------
 

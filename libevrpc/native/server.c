@@ -14,7 +14,7 @@ typedef struct {
   PyObject *owner, *host, *poller, *context, *in_flight, *postponed;
   END_OF_OBJECTS;
   long long last_number, calls_max, fitting_reply_bytes, finishing;
-  double next_deadline_s, timeout_max_s, slow_call_s, quick_share;
+  double next_deadline_s, timeout_max_s, slow_call_s, watched_share;
   char needs_admission_checks;
 } Table;
 
@@ -88,7 +88,7 @@ static int init_table(Table *self, PyObject *arguments, PyObject *Py_UNUSED(keyw
   self->fitting_reply_bytes = integer(GET(limits, fitting_reply_bytes));
   self->timeout_max_s = number(GET(limits, timeout_max_s));
   self->slow_call_s = number(GET(limits, slow_call_s));
-  self->quick_share = number(GET(limits, quick_share));
+  self->watched_share = number(GET(limits, watched_share));
   if (PyErr_Occurred()) return -1;
   ASSIGN(self->owner, owner);
   ASSIGN(self->host, host);
@@ -190,7 +190,7 @@ static bool finish(Table *self, Call *call, PyObject *outcome) {
   count_duration(GET(call->entry, latency), took_s);
   bool is_quick_success = PyBytes_CheckExact(outcome) && PyBytes_GET_SIZE(outcome) <= self->fitting_reply_bytes &&
                           took_s <= self->slow_call_s &&
-                          took_s < self->quick_share * (call->deadline_s - call->arrived_s);
+                          took_s < self->watched_share * (call->deadline_s - call->arrived_s);
   if (is_quick_success && call->returned_s && !call->needs_recording) {
     SET(call->scope, call, Py_None);
     ASSIGN(call->controller, Py_None);

@@ -137,6 +137,7 @@ class PoolThread:
         self._drain_from_s = 0.0
         self._awaited_calls: dict[Session, ServerCall] = {}  # The end of each wakes the loop.
         self._drain_except: ServerCall | None = None
+        self._awaits_all = True
         self._all_closed: InterruptibleEvent | None = None
 
     def add_connection(self, sock: socket.socket, peer: str) -> bool:
@@ -188,10 +189,13 @@ class PoolThread:
 
     # -- stopping -----------------------------------------------------------------------
 
-    def drain(self, except_call: ServerCall | None = None) -> InterruptibleEvent:
+    def drain(
+        self, except_call: ServerCall | None = None, *, awaits_all: bool = True
+    ) -> InterruptibleEvent:
         """Refuse new calls and notify the peers; the event is set while no work is left.
 
-        Thread-safe. `except_call` is not waited for.
+        Thread-safe. `except_call` is not waited for. Without `awaits_all`, only the calls of
+        open connections are.
         """
         drained = InterruptibleEvent()
 
@@ -202,6 +206,7 @@ class PoolThread:
                 session.lifetime.send_goaway()
             self._drained = drained
             self._drain_except = except_call
+            self._awaits_all = awaits_all
             self._drain_from_s = self.loop.now_s
             self.loop.call_after_turns(self._executors.end_turn)
 
@@ -276,7 +281,7 @@ class PoolThread:
         unfinished = self.calls.unfinished
         has_work = len(unfinished) > (self._drain_except in unfinished)
         # A protocol without GOAWAY can bring new calls until its connection is closed.
-        if busy or has_work:
+        if busy or (has_work and self._awaits_all):
             drained.clear()
         else:
             drained.set()

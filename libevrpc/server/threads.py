@@ -6,6 +6,7 @@ import logging
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.binding import Binding
@@ -42,6 +43,8 @@ _SPARE_DESCRIPTORS = 64
 """Descriptors kept for files, pipes and the program itself."""
 _JOIN_S = 5.0
 """How long a stop waits for a thread that should end at once."""
+_JOIN_MIN_S = 1.0
+"""The same after a drain that has only waited for handlers whose calls have ended."""
 _OFFER_EVERY_S = 0.1
 """How often a stopping server offers its clients the calls that it may not finish."""
 _LEAVE_S = 1.0
@@ -175,29 +178,50 @@ class ServerThreads:
         `after_calls` is called when the handlers are done, and can still use their asyncio loop.
         """
         try:
-            self._finish_calls(drain_s, hurry)
+            began_s = monotonic_s()
+            own_call = running_call()  # A handler that stops the server is not waited for.
+            self._finish_calls(own_call, drain_s, hurry)
+            log_work = partial(self._log_work, own_call, drain_s, hurry)
+            if any(not call.ended for call in self._work_beside(own_call)):
+                log_work()
+                self._end_handlers(_JOIN_S, hurry)
+            else:  # The handlers that are left have known since before the stop that they may end.
+                self._end_handlers(max(_JOIN_MIN_S, began_s + _JOIN_S - monotonic_s()), hurry)
+                if self.leave_handlers is None:
+                    log_work()
             self._end_threads(hurry, after_calls)
         finally:
             process_settings.restore(self)
 
-    def _finish_calls(self, drain_s: float, hurry: InterruptibleEvent) -> None:
+    def _finish_calls(
+        self, own_call: ServerCall | None, drain_s: float, hurry: InterruptibleEvent
+    ) -> None:
         if self._dispatch_thread is not None:
             self._dispatch_thread.stop(_JOIN_S)
-        own_call = running_call()  # A handler that stops the server is not waited for.
-        drained = [thread.drain(own_call) for thread in self.pool]
+        awaits_all = self.leave_handlers is None
+        drained = [thread.drain(own_call, awaits_all=awaits_all) for thread in self.pool]
         self._policy.stop_notice.set()
         until_s = monotonic_s() + drain_s
         self._drain(drained, until_s, hurry)
         closed = [thread.close_connections() for thread in self.pool]
         _wait_for_all(closed, min(until_s, monotonic_s() + _LEAVE_S), hurry)
         _wait_for_all(drained, until_s, hurry)  # a further call may have begun in the meantime
+
+    def _work_beside(self, own_call: ServerCall | None) -> list[ServerCall]:
         work = (call for thread in self.pool for call in thread.calls.unfinished.copy())
-        if left := [call for call in work if call is not own_call]:
+        return [call for call in work if call is not own_call]
+
+    def _log_work(
+        self, own_call: ServerCall | None, drain_s: float, hurry: InterruptibleEvent
+    ) -> None:
+        if left := self._work_beside(own_call):
             _log_cut_off(left, drain_s, hurry.is_set())
 
-    def _end_threads(self, hurry: InterruptibleEvent, after_calls: Callable[[], object]) -> None:
+    def _end_handlers(self, within_s: float, hurry: InterruptibleEvent) -> None:
+        """Close the connections, which cancels their calls, and wait for the handlers."""
+
         def join_s() -> float:
-            return 0.0 if hurry.is_set() else _JOIN_S
+            return 0.0 if hurry.is_set() else within_s
 
         for thread in self.pool:
             thread.stop(_JOIN_S)
@@ -209,6 +233,11 @@ class ServerThreads:
             self._workers.stop(join_s())
         if self.runner is not None and self.leave_handlers is None:
             self.runner.finish(join_s())
+
+    def _end_threads(self, hurry: InterruptibleEvent, after_calls: Callable[[], object]) -> None:
+        def join_s() -> float:
+            return 0.0 if hurry.is_set() else _JOIN_S
+
         after_calls()
         with self._runner_lock:
             self._ended = True
@@ -287,7 +316,7 @@ class ServerThreads:
 def _log_cut_off(calls: list[ServerCall], drain_s: float, is_hurried: bool) -> None:
     """Log the work that a stop gives up, by its methods."""
     kinds = Counter(
-        f"{call.entry.label} {'running' if call.started_s else 'not started'}" for call in calls
+        f"{call.entry.label} {'started' if call.started_s else 'not started'}" for call in calls
     )
     named = ", ".join(f"{count} of {kind}" for kind, count in kinds.most_common(_KINDS_LOGGED))
     when = "at once" if is_hurried else f"after drain_s = {drain_s:g}"

@@ -20,6 +20,7 @@ GIVEN: dict[str, Any] = {
     "qps": 12.5,
     "connections": 3,
     "host_load": 0.5,
+    "unfinished": 9,
 }
 
 

@@ -3,7 +3,7 @@
 import heapq
 import random
 
-from libevrpc.server.calls.overload import WATCHED, DeadlineLimiter, Ending
+from libevrpc.server.calls.overload import WATCHED, CallEnd, DeadlineLimiter
 
 
 class Method:
@@ -29,7 +29,7 @@ class Method:
 
     def _start(self, now_s, run_s):
         has_place = getattr(self.limiter, "is_watching", True)
-        if has_place and not self.limiter.acquire(self._timeout_s):
+        if has_place and not self.limiter.acquire(self._timeout_s, now_s):
             self.refused += 1
             return None
         deadline_s = now_s + self._timeout_s
@@ -42,7 +42,7 @@ class Method:
     def _end(self, end_s, arrived_s, missed, has_place):
         is_seen = has_place or end_s - arrived_s >= WATCHED * self._timeout_s
         if is_seen and isinstance(self.limiter, DeadlineLimiter):
-            ending = Ending.MISSED if missed else Ending.SUCCEEDED
+            ending = CallEnd.MISSED if missed else CallEnd.SUCCEEDED
             self.limiter.note_end(arrived_s, self._timeout_s, end_s, ending)
         if has_place:
             self.limiter.release(arrived_s, end_s, measured=True, missed=missed)

@@ -41,7 +41,7 @@ class Queue(CallQueue):
 
 
 def standing(**given):
-    """Return a queue of calls of 1 s that have arrived at the seconds 0 to 9, which are their names."""
+    """Return a queue of calls of 1 s, named after the seconds 0 to 9 at which they arrived."""
     queue = Queue(**given)
     queue.measure(1)
     for second in range(10):

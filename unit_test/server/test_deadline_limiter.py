@@ -4,7 +4,7 @@ from math import inf
 
 import pytest
 
-from libevrpc.server.calls.overload import LIMIT_MIN, DeadlineLimiter, Ending
+from libevrpc.server.calls.overload import LIMIT_MIN, CallEnd, DeadlineLimiter
 from unit_test.server.modelled_method import Method, share_served
 
 
@@ -83,7 +83,7 @@ def test_a_call_with_more_time_may_wait_behind_more_calls():
 def test_a_quick_success_ends_the_watch_and_a_quick_failure_does_not():
     limiter = DeadlineLimiter()
     watches = []
-    for latency_s, ending in [(2, Ending.SUCCEEDED), (1, Ending.FAILED), (1, Ending.SUCCEEDED)]:
+    for latency_s, ending in [(2, CallEnd.SUCCEEDED), (1, CallEnd.FAILED), (1, CallEnd.SUCCEEDED)]:
         limiter.note_end(0, 5, latency_s, ending)
         watches.append(limiter.is_watching)
     assert watches == [True, True, False]

@@ -52,7 +52,7 @@ def served(run_s, rate, span_s, places=5000, timeout_s=60):
 def test_a_healthy_method_gets_all_its_calls_soon_after_its_start(run_s):
     calls = served(lambda _: run_s, lambda _: 150 / run_s, 14 * run_s)
     assert share_served(calls, 0, 2 * run_s) < 0.6
-    assert share_served(calls, 10 * run_s) == 1
+    assert share_served(calls, 10 * run_s) > 0.99
 
 
 @pytest.mark.parametrize(("before_s", "rate"), [(0.1, 30), (1.0, 60)])

@@ -87,7 +87,7 @@ ENDING_EXEMPT = {
     "listed above": "count_end() release() run_end_hooks()",
     "`finish` checks the same": "within_limit() arrived_s returned_s slow_call_s remove_work()",
     "only for calls that have not run": "withdraw()",
-    "only after `quick_share` of the time, or with a limiter": "deadline_limiter watch()",
+    "only after `watched_share` of the time, or with a limiter": "deadline_limiter watch()",
     "only for errors": "add_error() add_move() answered cancel() cancel_error() code on_ended()",
     "only for expired calls": "expired_at_caller",
     "only for slow calls": "add_slow() streams",

@@ -42,7 +42,7 @@ class Limiter:
         self.in_flight = 0
         self.has_refused = False
 
-    def acquire(self, timeout_s: float = inf) -> bool:
+    def acquire(self, timeout_s: float = inf, now_s: float = 0.0) -> bool:
         """Take a place for a call with this time-out; return False if there is none."""
         if self.in_flight >= self.limit:
             self.has_refused = True
@@ -135,6 +135,8 @@ class AutoLimiter(Limiter):
             self._window = None
         if measured:
             latency_s = now_s - admitted_s
+            if not missed and latency_s < self._no_load_s * (1.0 + ALPHA) < inf:
+                self._end_outage(now_s)
             self._mean_s += (latency_s - self._mean_s) * _CALL_WEIGHT
             self._mean_square += (latency_s**2 - self._mean_square) * _CALL_WEIGHT
         is_current = admitted_s >= self._changed_s
@@ -169,6 +171,14 @@ class AutoLimiter(Limiter):
         self._window = None
         self.has_refused = False
 
+    def _end_outage(self, now_s: float) -> None:
+        """Go back to the earlier limit if no call has succeeded lately: one is as quick as ever."""
+        if self._trial is _Trial.HALVED and not self._before.rate:
+            self._trial = _Trial.NONE
+            self.limit = self._needed()
+            self._changed_s = now_s
+            self._window = None
+
     def _adjust(self, found: _Measurement, now_s: float) -> None:
         before = self._before
         self._peak_rate = max(found.rate, self._peak_rate * _PEAK_KEPT)
@@ -178,6 +188,8 @@ class AutoLimiter(Limiter):
             is_quicker = _calls_wait(found, before) and found.rate > _SLOWER * before.rate
             if (is_quicker or found.rate > before.rate or found.are_missed) and self.limit > 1:
                 self._try(_Trial.HALVED, found, self.limit / 2)
+            elif found.are_missed:  # Not even a single call succeeds, so nothing can be measured.
+                return
             else:
                 self._settle(found, max(found.rate, before.rate), now_s)
         elif not self.has_refused:

@@ -30,12 +30,16 @@ ALLOWED_WAIT = 0.15
 MARGIN = 0.2
 """The share of its time-out that a call needs beside its run. It covers runs that are longer than
 usual, and the way to the server and back, which the server's deadline does not include."""
+URGENT = 0.5
+"""A call that has waited for this share of its time-out need not wait for its caller's turn."""
 TERM_MAX = 8
 """A miss has its effect for as long as the overload has lasted, from one to so many time-outs."""
 RUN_WEIGHT = 1 / 32
 """The weight of the newest run in a method's estimates."""
 RUNS_TO_PREDICT = 10
 """With fewer runs in its estimates, a call counts as missed only when it has ended."""
+OUTLIER = 4
+"""A late run of so many times the mean shows no overload, even if its call has waited too."""
 RUNS_EXPIRE = 4
 """The estimates are void once no run has ended for so many time-outs."""
 RESERVE_CALLS = 2
@@ -134,6 +138,7 @@ class MethodQueue:
     """What one `CallQueue` keeps for a method.
 
     Attributes:
+        misses: only those at which the queue had an excess. They begin the early refusals.
         waiting: its jobs, oldest first.
         by_caller: the same by their callers, in the order of their turns.
         running: its jobs that have a worker.
@@ -225,7 +230,7 @@ class CallQueue(Generic[AnyJob]):
         """
         if (ticket := self.tickets.get(job)) is None:
             return False
-        if is_missed and ticket.deadline_s < inf:
+        if is_missed and ticket.has_waited_long(now_s):
             self._add_miss(ticket, now_s)
         self._remove(ticket)
         return True
@@ -233,7 +238,7 @@ class CallQueue(Generic[AnyJob]):
     def take(self, now_s: float, skipped: list[AnyJob]) -> Ticket[AnyJob] | None:
         """Start the next job that has enough time left; add those before it to `skipped`."""
         while self.tickets:
-            ticket = self._next_in_turn() if self._takes_turns else self._oldest()
+            ticket = self._next_in_turn(now_s) if self._takes_turns else self._oldest()
             if self.start(ticket, now_s):
                 return ticket
             skipped.append(ticket.job)
@@ -271,7 +276,11 @@ class CallQueue(Generic[AnyJob]):
         method = ticket.method
         method.running -= 1
         run_s = now_s - ticket.started_s
-        method.used_s += run_s
+        if self._takes_turns and self.tickets:
+            # A method owes no turns for the time in which no other one has waited.
+            others = (next(iter(each.waiting)) for each in self._methods if each is not method)
+            others_since_s = min((self.tickets[job].arrived_s for job in others), default=now_s)
+            method.used_s += min(run_s, now_s - others_since_s)
         timeout_s = ticket.timeout_s
         if ticket is self._probe:
             self._probe = None
@@ -285,7 +294,8 @@ class CallQueue(Generic[AnyJob]):
             return
         method.runs.add(run_s, timeout_s, now_s)
         is_late = is_missed or now_s > ticket.deadline_s
-        if is_late and ticket.has_waited_long(ticket.started_s):
+        is_usual = run_s < OUTLIER * method.runs.mean_s(now_s)
+        if is_late and is_usual and ticket.has_waited_long(ticket.started_s):
             self._add_miss(ticket, now_s)
 
     # -- early refusals -----------------------------------------------------------------
@@ -318,7 +328,8 @@ class CallQueue(Generic[AnyJob]):
     def _allowed_wait_s(self, ticket: Ticket[AnyJob], now_s: float) -> float:
         """Return how long a call may wait; infinity unless its method is overloaded."""
         misses = ticket.method.misses
-        if not (misses.are_recent(now_s) and misses.concern(ticket.timeout_s)):
+        is_overloaded = self._misses.are_recent(now_s) and misses.are_recent(now_s)
+        if not (is_overloaded and misses.concern(ticket.timeout_s)):
             return inf
         run_s = max((each.runs.costly_s(now_s) for each in self._methods), default=0.0)
         return max(ALLOWED_WAIT * ticket.timeout_s, self._reserve * run_s / self._places)
@@ -328,7 +339,7 @@ class CallQueue(Generic[AnyJob]):
     def _oldest(self) -> Ticket[AnyJob]:
         return next(iter(self.tickets.values()))
 
-    def _next_in_turn(self) -> Ticket[AnyJob]:
+    def _next_in_turn(self, now_s: float) -> Ticket[AnyJob]:
         """Choose the method with the fewest workers, and of its callers the one whose turn it is.
 
         Turns by the number of calls would let a quick method start no more calls than a slow one.
@@ -336,11 +347,17 @@ class CallQueue(Generic[AnyJob]):
         if len(self.tickets) == 1:
             return self._oldest()
         method = min(self._methods, key=lambda each: (each.running, each.used_s))
-        of_caller = next(iter(method.by_caller.values()))
-        return self.tickets[next(iter(of_caller))]
+        in_turn = self.tickets[next(iter(next(iter(method.by_caller.values()))))]
+        oldest = self.tickets[next(iter(method.waiting))]
+        # While all calls can finish in time, turns must not make the oldest one late.
+        is_urgent = now_s - oldest.arrived_s >= URGENT * oldest.timeout_s
+        is_first_due = oldest.deadline_s < in_turn.deadline_s
+        if is_urgent and is_first_due and not self._misses.concern(oldest.timeout_s):
+            return oldest
+        return in_turn
 
     def _is_bound_to_miss(self, ticket: Ticket[AnyJob], now_s: float) -> bool:
-        """Return True if this call lacks the time for a mean run, as will even the newest one.
+        """Return True if this call lacks the time for a mean run, as would a new one like it.
 
         Its miss would show only after its run, and until then all workers would start calls that
         are late. So it counts at once. The call still runs, and may prove the estimate wrong.
@@ -348,23 +365,25 @@ class CallQueue(Generic[AnyJob]):
         runs = ticket.method.runs
         if runs.count < RUNS_TO_PREDICT or now_s + runs.mean_s(now_s) < ticket.deadline_s:
             return False
-        return now_s + self._backlog_s(now_s) > self._last_deadline_s
+        return self._backlog_s(now_s) > ticket.timeout_s
 
     def _is_too_late(self, ticket: Ticket[AnyJob], now_s: float) -> bool:
         """Return True if a call has too little time left, and others can use its worker."""
         runs = ticket.method.runs
         run_s = runs.costly_s(now_s)
-        spare_s = ticket.deadline_s - now_s - run_s
-        margin_s = MARGIN * ticket.timeout_s if self._misses.are_recent(now_s) else 0.0
-        has_better_call = now_s + run_s < self._last_deadline_s
-        if spare_s >= margin_s or not has_better_call:
+        left_s = ticket.deadline_s - now_s
+        if now_s + run_s >= self._last_deadline_s:  # no other call has a better chance
             return False
-        # The other calls must keep the workers busy for as long as this one could still start.
-        if self._backlog_s(now_s) - runs.mean_s(now_s) / self._places < spare_s:
-            return False
-        if spare_s < 0.0:  # Only such a call shows that the overload goes on.
+        if left_s < runs.mean_s(now_s):  # Only such a call shows that the overload goes on.
             self._add_miss(ticket, now_s)
-        return True
+            return True
+        margin_s = MARGIN * ticket.timeout_s if self._misses.are_recent(now_s) else 0.0
+        return left_s < run_s + margin_s and self._has_excess(ticket, ticket.timeout_s, now_s)
+
+    def _has_excess(self, ticket: Ticket[AnyJob], within_s: float, now_s: float) -> bool:
+        """Return True if a new call like this one would hardly finish within this time."""
+        needed_s = self._backlog_s(now_s) + ticket.method.runs.costly_s(now_s)
+        return needed_s > (1.0 - MARGIN / 2) * within_s
 
     def _backlog_s(self, now_s: float) -> float:
         """Estimate how long the waiting jobs will keep all places busy."""
@@ -373,7 +392,10 @@ class CallQueue(Generic[AnyJob]):
 
     def _add_miss(self, ticket: Ticket[AnyJob], now_s: float) -> None:
         self._misses.add(ticket.timeout_s, now_s)
-        ticket.method.misses.add(ticket.timeout_s, now_s)
+        # A queue that has only stood still for a while catches up without refusals. The age of
+        # the call counts, since its caller's deadline may have come much earlier than ours.
+        if self._has_excess(ticket, now_s - ticket.arrived_s, now_s):
+            ticket.method.misses.add(ticket.timeout_s, now_s)
 
     def _remove(self, ticket: Ticket[AnyJob]) -> None:
         job = ticket.job
@@ -410,12 +432,16 @@ LATE = 0.87
 calls that are not. Refusals that began later would come after many calls that must fail."""
 TREND = 0.4
 """The rise of the latency is measured over this share of the time-out."""
+STEADY = 1.3
+"""Rates within this factor count as equal."""
+FAR = 1.3
+"""If the calls in flight need so many time-outs to finish, their rate need not be steady."""
 TARGET = 0.7
 """If calls are late all the same, the limit admits as many as finish within this share."""
 LIMIT_MIN = 2
 
 
-class Ending(Enum):
+class CallEnd(Enum):
     """How a call has ended."""
 
     SUCCEEDED = auto()
@@ -444,6 +470,16 @@ def _rate_of(windows: Sequence[_PastWindow]) -> float:
     return sum(each.finished for each in windows) / (windows[-1].ended_s - windows[0].began_s)
 
 
+def _is_steady(windows: Sequence[_PastWindow]) -> bool:
+    """Return True if calls have finished at about one rate, as they do at a pool that is full.
+
+    When all calls become slower without waiting, their rate drops for a while, and then rises.
+    """
+    middle = len(windows) // 2
+    rates = _rate_of(windows[:middle]), _rate_of(windows[middle:])
+    return max(rates) <= STEADY * min(rates)
+
+
 class DeadlineLimiter(Limiter):
     """Limits an async method only while its calls pile up, as they do at a pool of connections.
 
@@ -459,6 +495,7 @@ class DeadlineLimiter(Limiter):
 
     def __init__(self) -> None:
         super().__init__(0)
+        self._ended_s = -inf  # when the latest call ended
         self._reset()
 
     def _reset(self) -> None:
@@ -471,19 +508,22 @@ class DeadlineLimiter(Limiter):
         self._window: _Window | None = None
         self._past: deque[_PastWindow] = deque()
 
-    def acquire(self, timeout_s: float = inf) -> bool:
+    def acquire(self, timeout_s: float = inf, now_s: float = 0.0) -> bool:
         """See `Limiter`. A call with a longer time-out can wait for more of the others."""
+        if not self.in_flight and now_s - self._ended_s > WINDOW * self._timeout_s:
+            self._reset()  # the method has been idle
         if self.limit and self.in_flight >= self.limit * max(1.0, timeout_s / self._timeout_s):
             self.has_refused = True
             return False
         self.in_flight += 1
         return True
 
-    def note_end(self, arrived_s: float, timeout_s: float, now_s: float, ending: Ending) -> None:
+    def note_end(self, arrived_s: float, timeout_s: float, now_s: float, ending: CallEnd) -> None:
         """Count a call that has ended, and set the limit at the end of a window."""
+        self._ended_s = now_s
         latency_s = now_s - arrived_s
         if latency_s < WATCHED * timeout_s:
-            if ending is not Ending.SUCCEEDED:  # it may have failed before it had to wait
+            if ending is not CallEnd.SUCCEEDED:  # it may have failed before it had to wait
                 return
             if not self.limit:
                 self._reset()
@@ -496,7 +536,7 @@ class DeadlineLimiter(Limiter):
             return
         window.latencies_s.append(latency_s)
         window.timeouts_s.append(timeout_s)
-        window.finished += ending is not Ending.MISSED
+        window.finished += ending is not CallEnd.MISSED
         calls_min = min(WINDOW_CALLS, 2 * self.limit or WINDOW_CALLS)
         span_min_s = (LIMITED_WINDOW if self.limit else WINDOW) * timeout_s
         if len(window.latencies_s) < calls_min or now_s - window.began_s < span_min_s:
@@ -515,19 +555,22 @@ class DeadlineLimiter(Limiter):
         while len(past) > 1 and past[0].ended_s < now_s - WINDOWS_EXPIRE * timeout_s:
             past.popleft()
         past.append(_PastWindow(window.began_s, now_s, latency_s, window.finished))
+        older = [each for each in past if each.ended_s <= now_s - TREND * timeout_s]
+        recent = list(past)[len(older) :]
         lowest_s = min(each.latency_s for each in past)
-        if min(window.latencies_s) < max(SLOW * timeout_s, lowest_s + RISE * timeout_s):
-            return
-        older = (each for each in reversed(past) if each.ended_s <= now_s - TREND * timeout_s)
-        if (earlier := next(older, None)) is None:
+        piled_up_s = max(SLOW * timeout_s, lowest_s + RISE * timeout_s)
+        if not older or min(window.latencies_s) < piled_up_s:
             return
         late_s = LATE * timeout_s
-        recent = [each for each in past if each.ended_s > earlier.ended_s]
-        rate = max(_rate_of(past), _rate_of(recent))  # a rate that rises shows room for more calls
-        is_late_by_number = self.in_flight > rate * late_s
-        slope = (latency_s - earlier.latency_s) / (now_s - earlier.ended_s)
+        slope = (latency_s - older[-1].latency_s) / (now_s - older[-1].ended_s)
         is_late_by_trend = latency_s + slope * late_s > late_s
-        if is_late_by_number and is_late_by_trend:
+        best_rate = max(_rate_of(older), _rate_of(recent))
+        is_late_by_number = self.in_flight > best_rate * late_s and _is_steady(older[-1:] + recent)
+        rate = _rate_of(past)
+        has_misses = window.finished < len(window.latencies_s)
+        is_far_beyond = self.in_flight > FAR * best_rate * timeout_s
+        is_clear = is_far_beyond or (has_misses and self.in_flight > rate * late_s)
+        if is_late_by_trend and (is_late_by_number or is_clear):
             self._timeout_s = timeout_s
             self._refused_s = now_s
             self._lower(rate * late_s, now_s)

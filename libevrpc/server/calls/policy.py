@@ -31,7 +31,7 @@ from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.chain import ServerChain
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
-from libevrpc.server.calls.overload import DeadlineLimiter, Ending
+from libevrpc.server.calls.overload import CallEnd, DeadlineLimiter
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.own_calls import OwnCalls
 from libevrpc.server.services.methods import MethodEntry
@@ -225,7 +225,7 @@ class CallPolicy:
         if request.oneway or timeout_s <= 0.0:  # no caller would learn that it is late
             timeout_s = inf
         with self.lock:
-            if limiter.acquire(timeout_s):
+            if limiter.acquire(timeout_s, monotonic_s()):
                 return None
             text = (
                 f"{limiter.owner or entry.label} is at its limit of {limiter.limit} calls at once"
@@ -244,9 +244,9 @@ class CallPolicy:
         """Show the end of a call to its method's `deadline_limiter`, and turn that on or off."""
         if not call.returnable or call.was_postponed:
             return
-        ending = Ending.SUCCEEDED if has_succeeded else Ending.FAILED
+        ending = CallEnd.SUCCEEDED if has_succeeded else CallEnd.FAILED
         if call.missed_deadline:
-            ending = Ending.MISSED
+            ending = CallEnd.MISSED
         entry = call.entry
         with self.lock:
             limiter.note_end(

@@ -50,6 +50,8 @@ from libevrpc.server.services.methods import MethodEntry, MethodTable
 log = get_logger(__name__)
 
 STOPPING = "server is stopping"
+_CHECK_DEFERRED_S = 5.0
+"""How often a call that `_outlives_deadline` is checked for a reply that was deferred since."""
 _REPLY_ROOM_BYTES_MAX = 4096
 """No protocol's `reply_room_bytes` is larger."""
 
@@ -94,7 +96,7 @@ class CallLimits:
         fitting_reply_bytes: a reply up to this length is within `body_bytes_max` in any protocol.
         timeout_max_s: the time-out of a call that asks for none, or for a longer one.
         slow_call_s: a call that takes longer is listed as slow.
-        quick_share: a call that takes more of its time-out may be a sign of overload.
+        watched_share: a call that takes more of its time-out may be a sign of overload.
         refuses_excess: overload ends a call at once, and not at its deadline.
     """
 
@@ -102,7 +104,7 @@ class CallLimits:
     fitting_reply_bytes: int
     timeout_max_s: float
     slow_call_s: float
-    quick_share: float
+    watched_share: float
     refuses_excess: bool
 
 
@@ -140,7 +142,7 @@ class CallHost:
             fitting_reply_bytes=self.settings.body_bytes_max - _REPLY_ROOM_BYTES_MAX,
             timeout_max_s=self.settings.call_timeout_max_s or NO_DEADLINE_S,
             slow_call_s=self.settings.slow_call_s,
-            quick_share=WATCHED,
+            watched_share=WATCHED,
             refuses_excess=Rule.REFUSES_EXCESS_CALLS.holds(self.settings.edition),
         )
 
@@ -357,7 +359,7 @@ class TableCore:
                 type(outcome) is bytes
                 and len(outcome) <= self._limits.fitting_reply_bytes
                 and took_s <= self._limits.slow_call_s
-                and took_s < self._limits.quick_share * (call.deadline_s - call.arrived_s)
+                and took_s < self._limits.watched_share * (call.deadline_s - call.arrived_s)
             )
             answer: Outcome | None = outcome
             if is_quick_success and call.returned_s and not call.needs_recording:
@@ -389,6 +391,7 @@ class CallTable(TableCore):
     __slots__ = (
         "_end_hooks",
         "_index",
+        "_is_closed",
         "_timer",
         "abandoned",
         "credentials",
@@ -406,6 +409,7 @@ class CallTable(TableCore):
         self.credentials = credentials
         self.abandoned = False
         self.lock = Lock()
+        self._is_closed = False
         self._timer: Timer | None = None
         self._index: CallIndex | None = None
         self._end_hooks: EndHooks | None = None
@@ -620,7 +624,9 @@ class CallTable(TableCore):
 
     def skip(self, call: ServerCall) -> None:
         """See `CallOwner`. Unless it is refused, it stays in flight until its deadline."""
-        if self.host.limits.refuses_excess:
+        if self.host.stopping and call.request.engine.features.repeats_refusals:
+            self.finish(call, Interruption.from_errno(Errno.STOPPING, STOPPING))  # as if recalled
+        elif self.host.limits.refuses_excess:
             self.finish(call, _overloaded(call.entry))
 
     def count_inline(self, call: ServerCall, took_s: float) -> None:
@@ -745,7 +751,7 @@ class CallTable(TableCore):
         """Cancel the calls of a connection that has ended.
 
         One-way calls go on: their callers do not wait, and may close the connection. A stream
-        cannot go on without it. Their deadline ends only those that may hold a task or a limit.
+        cannot go on without it. See `_outlives_deadline` for their deadlines.
         """
         ended = Interruption.silent(reason)
 
@@ -755,10 +761,8 @@ class CallTable(TableCore):
 
         self.interrupt(reason_for)
         self.resume()
-        remaining = list(self.in_flight.values())
-        needs_timer = any(call.entry.around or call.entry.limiter for call in remaining)
-        if self._timer is not None and not needs_timer:
-            self.host.loop.cancel(self._timer)
+        self._is_closed = True
+        self.free_memory()
 
     def abandon(self) -> None:
         """Leave the calls to the parent process. In a forked child."""
@@ -781,7 +785,10 @@ class CallTable(TableCore):
             for call in deadlines.pop_due(self.poller.now_s):
                 if call.request.oneway and self.postponed and self.postponed.keeps(call):
                     continue  # `resume` renews its deadline
-                self.finish(call, Interruption.from_errno(Errno.TIMED_OUT, EXPIRED))
+                if self._is_closed and _outlives_deadline(call):
+                    deadlines.add(call.number, self.poller.now_s + _CHECK_DEFERRED_S)
+                else:
+                    self.finish(call, Interruption.from_errno(Errno.TIMED_OUT, EXPIRED))
             if (earliest_s := deadlines.earliest_s()) < self.next_deadline_s:
                 self.set_timer(earliest_s)
         self.free_memory()
@@ -811,6 +818,14 @@ def _log_outcome(call_log: ServerCallLog, request: Request, outcome: Outcome) ->
         call_log.on_reply(len(outcome))
     else:
         call_log.on_reply(None)
+
+
+def _outlives_deadline(call: ServerCall) -> bool:
+    """Return True if a one-way call whose connection has closed goes on beyond its deadline.
+
+    That deadline ends only a call that may hold a task or a limit, or whose reply is deferred.
+    """
+    return not (call.entry.around or call.entry.limiter or call.returned_s)
 
 
 def _on_stream_end(call: ServerCall, _: object) -> None:

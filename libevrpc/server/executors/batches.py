@@ -427,6 +427,9 @@ class WorkerBatcher(Batcher):
         if (item := resume(None)) is not None:
             item.resume = resume
             item.ticket = ticket
+        else:
+            with self._lock:
+                self._queue.note_return(ticket, monotonic_s(), call.missed_deadline)
         return item
 
 

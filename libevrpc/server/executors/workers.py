@@ -109,9 +109,10 @@ class WorkerPool:
         self._lock = Lock()
         self._queue: CallQueue[Job] = CallQueue(size, takes_turns=takes_turns)
         self._jobs = self._queue.tickets
-        self._other_jobs = MethodQueue()  # for those that are no calls
+        self._handover_jobs = MethodQueue()
         self._started: dict[object, Ticket[Job]] = {}  # by worker, until the queue has their return
-        self._side_queues: tuple[SideQueue, ...] = ()
+        # Each batcher is a job that takes turns like a method. The dict is replaced, not changed.
+        self._side_queues: dict[Any, MethodQueue] = {}
         self._idle: list[Callable[[], object]] = []  # each wakes a worker
         self._handovers: dict[Handover, None] = {}  # the jobs whose workers run a loop now
         self._threads: list[threading.Thread] = []
@@ -140,7 +141,7 @@ class WorkerPool:
     def add_side_queue(self, queue: SideQueue) -> None:
         """Count the calls that wait for a batch as waiting here; their own job takes them."""
         with self._lock:
-            self._side_queues += (queue,)
+            self._side_queues = self._side_queues | {queue: MethodQueue()}
 
     @property
     def threads(self) -> int:
@@ -165,12 +166,13 @@ class WorkerPool:
         with self._lock:
             if self._stopping:
                 return False
+            self._queued_s = monotonic_s()
             for job in jobs:
                 if isinstance(job, ServerCall):
                     self._queue.add(job.ticket())
                 else:
-                    self._queue.add(Ticket(job, self._other_jobs))
-            self._queued_s = monotonic_s()
+                    method = self._side_queues.get(job, self._handover_jobs)
+                    self._queue.add(Ticket(job, method, arrived_s=self._queued_s))
             if len(self._jobs) > 1:
                 self.note_overlap()
             if self._has_taker() or self._is_lone():
@@ -270,6 +272,8 @@ class WorkerPool:
     def admits(self, ticket: Ticket[Any], /) -> bool:
         """Drop the stale calls of a method; return False if its new call is to be refused."""
         with self._lock:
+            if self._has_spare_worker():
+                return True
             stale = self._queue.take_stale(ticket.method, ticket.arrived_s)
             is_admitted = self._queue.admits(ticket, ticket.arrived_s)
         drop_skipped(stale)
