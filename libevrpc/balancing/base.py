@@ -22,7 +22,7 @@ from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.breaker import NEVER_S, BreakerPolicy
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.keys import EvenOrder, SlotOrder
-from libevrpc.balancing.outliers import FAILED, Outliers
+from libevrpc.balancing.outliers import FAILED, PAUSE_MAX_S, Outliers
 from libevrpc.balancing.pool import Exclusions, Pool, Providers
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.balancing.state import ERROR_WEIGHT, STALE_S, EndpointState
@@ -39,6 +39,8 @@ ASIDE_FACTOR = 3
 endpoints fail alike, fewer servers would only be overloaded."""
 ASIDE_MARGIN = 0.5
 """An endpoint is also set aside if its share of failed calls exceeds a peer's by this much."""
+FAILING_SHARE = 0.9
+"""A peer fails nearly all calls if its `error_share` is higher, as it is after nine in a row."""
 PEERS_MAX = 8
 """Most endpoints of each tier that a failing endpoint is compared with."""
 
@@ -257,6 +259,7 @@ class Balancer:
             return
         if latency_s == FAILED:
             state.add_error(is_fault=True)
+            state.last_fault_s = now_s
         if self._outliers and self._outliers.add(state, latency_s, now_s):
             state.forget_latency()
             self._refresh()
@@ -446,11 +449,7 @@ class Balancer:
             return False
         # The error rate of a peer that has not failed since this instant is stale; see STALE_S.
         since_s = min(state.failed_at_s[0], state.failed_at_s[-1] - STALE_S)
-        rates = (
-            each.breaker.error_rate if each.failed_at_s[-1] >= since_s else 0.0
-            for each in self.__peers
-            if each is not state
-        )
+        rates = (_error_rate_of(each, since_s) for each in self.__peers if each is not state)
         best = min(rates, default=0.0)
         return state.breaker.error_rate >= min(ASIDE_FACTOR * best, best + ASIDE_MARGIN)
 
@@ -624,6 +623,16 @@ class Balancer:
             return None
         soonest = min(aside, key=lambda state: state.breaker.probe_due_s)
         return self._probe(soonest, now_s).endpoint
+
+
+def _error_rate_of(peer: EndpointState, since_s: float) -> float:
+    """Return the share of its calls that a peer fails; 0 if it has not failed since `since_s`."""
+    # The breaker does not count errors of handlers, but a peer whose handlers always fail cannot
+    # relieve an overloaded endpoint. If it is ejected, it fails only once in PAUSE_MAX_S.
+    still_fails = peer.last_error_is_fault and peer.last_fault_s >= since_s - PAUSE_MAX_S
+    if still_fails and peer.error_share > FAILING_SHARE:
+        return peer.error_share
+    return peer.breaker.error_rate if peer.failed_at_s[-1] >= since_s else 0.0
 
 
 def _takes_keys(state: EndpointState, tier: int | None) -> bool:

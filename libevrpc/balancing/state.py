@@ -44,6 +44,7 @@ class EndpointState:
     # `breaker` is closed while calls may go to the endpoint.
     # `error_share` is the smoothed share of its calls that ended in an error of any kind.
     # `last_error_is_fault` is whether the latest of those errors counts against the server.
+    # `last_fault_s` is when the latest fault ended, also one that the breaker does not count.
     # `failed_at_s` has the times of its last STALE_FAILURES failures, the newest last.
     # `slow_calls` counts its latest calls in a row that took longer than the mean of all endpoints.
 
@@ -58,6 +59,7 @@ class EndpointState:
         "failures",
         "in_flight",
         "last_error_is_fault",
+        "last_fault_s",
         "limit",
         "peak_s",
         "results",
@@ -80,6 +82,7 @@ class EndpointState:
         self.failed_at_s = _NO_FAILURES
         self.error_share = 0.0
         self.last_error_is_fault = False
+        self.last_fault_s = -NEVER_S
         self.slow_calls = 0
         self.breaker = Breaker(policy)
         self.results = Results()

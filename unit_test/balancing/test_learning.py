@@ -149,6 +149,22 @@ def test_servers_that_fail_alike_are_not_set_aside_unlike_one_that_fails_far_mor
     assert aside_after([1, 0.45, 0.45, 0.45]) == [1]
 
 
+@pytest.mark.parametrize(
+    ("faults", "ago_s", "is_set_aside"),
+    [(20, 0.0, False), (20, outliers.PAUSE_MAX_S, False), (20, 10.0, True), (3, 0.0, True)],
+)
+def test_an_overloaded_server_stays_while_the_handlers_of_the_other_always_fail(
+    faults, ago_s, is_set_aside
+):
+    client = Client(2)
+    failing, overloaded = client.servers
+    for _ in range(faults):
+        client.end(client.start(failing), FAILED)
+    for _ in range(50):
+        client.balancer.finished(overloaded, ago_s, 0.01, False)
+    assert client.balancer.states()[1].breaker.closed is not is_set_aside
+
+
 def test_the_error_of_a_server_that_has_left_is_ignored():
     balancer = Client(2).balancer
     mean_s = balancer.mean_s
