@@ -13,17 +13,21 @@ from typing import Any
 
 from center.traffic.results import CLIENTS, SERVERS, Comparison, Tally, compare, ideal_of
 from center.traffic.scenarios import SCENARIOS, Routing
+from libevrpc.compat import DEFAULT_EDITION, EDITIONS
 
 POLICIES = "defaults", "baseline", "ideal"
 COLLECT_AFTER = 200_000
 """Allocations between two garbage collections: the calls of a run are many lasting objects."""
 EPILOG = (
     '"keys moved" adds up the virtual nodes that the leader has moved, also if no call has a key.\n'
-    "\nscenarios:\n" + "\n".join(f"  {name:14}{each.title}" for name, each in SCENARIOS.items())
+    "\nscenarios:\n"
+    + "\n".join(
+        f"  {name:17}{each.title}, at {each.load:.0%} load" for name, each in SCENARIOS.items()
+    )
 )
 HEADER = (
-    f"{'':36}{'failed calls, %':>27}{'p99 of successes, ms':>27}\n"
-    f"{'scenario':12} servers clients routing{' defaults baseline    ideal' * 2}  keys moved"
+    f"{'':39}{'failed calls, %':>27}{'p99 of successes, ms':>27}\n"
+    f"{'scenario':15} servers clients routing{' defaults baseline    ideal' * 2}  keys moved"
 )
 
 
@@ -49,6 +53,8 @@ def _arguments(words: Sequence[str] | None) -> argparse.Namespace:
     add("--clients", nargs="+", type=_count, default=CLIENTS, help="default: 1 50")
     add("--routings", nargs="+", type=Routing, choices=list(Routing), default=list(Routing),
         help="without keys, with keys, or by weights alone (default: all)")  # fmt: skip
+    add("--edition", choices=EDITIONS, default=DEFAULT_EDITION,
+        help=f"of the servers, except in the baseline (default: {DEFAULT_EDITION})")  # fmt: skip
     add("--jobs", type=_count, help="processes (default: one for each processor)")
     add("--json", action="store_true", help="print one JSON object for each line")
     arguments = parser.parse_args(words)
@@ -64,6 +70,7 @@ def _row(name: str, result: Comparison, ideal: Tally) -> dict[str, Any]:
         "servers": result.setup.servers,
         "clients": result.setup.clients,
         "routing": result.setup.routing,
+        "edition": result.setup.edition,
         "calls": result.defaults.calls,
         "failed": {policy: each.failed for policy, each in tallies.items()},
         "p99_s": {policy: each.p99_s for policy, each in tallies.items()},
@@ -73,7 +80,7 @@ def _row(name: str, result: Comparison, ideal: Tally) -> dict[str, Any]:
 
 
 def _line(row: dict[str, Any]) -> str:
-    setup = "{scenario:12}{servers:8}{clients:8}{routing:>8}".format(**row)
+    setup = "{scenario:15}{servers:8}{clients:8}{routing:>8}".format(**row)
     failed = "".join(f"{100 * each / row['calls']:9.3f}" for each in row["failed"].values())
     p99 = "".join(f"{1000 * each:9.0f}" for each in row["p99_s"].values())
     return f"{setup}{failed}{p99}{row['moved_keys']:12.1%}{'' if row['holds'] else '  WORSE'}"
@@ -90,7 +97,7 @@ def main(words: Sequence[str] | None = None) -> int:
         runs = []
         for name, servers in product(given.scenarios, given.servers):
             case = SCENARIOS[name], servers, seeds
-            run = pool.submit(compare, *case, given.clients, given.routings)
+            run = pool.submit(compare, *case, given.clients, given.routings, given.edition)
             runs.append((name, run, pool.submit(ideal_of, *case)))
         for name, run, ideal in runs:
             for result in run.result():

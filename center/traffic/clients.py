@@ -1,17 +1,17 @@
-"""Simulated clients, and the virtual time in which they run."""
+"""Simulated clients: that of libevrpc, that of the baseline, and one that follows xDS."""
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
-from itertools import accumulate, count
+from itertools import accumulate
 from random import Random
 from typing import Any, Protocol, cast
 
+from center.traffic.loop import VirtualLoop
 from center.traffic.scenarios import Call
-from center.traffic.servers import Outcome, Server
+from center.traffic.servers import Attempt, Outcome, Server
 from center.xds.resources import shares_of
 from libevrpc.balancing.balancers import RoundRobinBalancer, balancer_named
 from libevrpc.balancing.endpoints import EndpointSet
@@ -26,40 +26,14 @@ SERVICE, METHOD = "Shop", "Shop/count"
 _DEFAULTS = ClientSettings()
 
 
-class VirtualLoop:
-    """Runs callbacks in the order of their times. It stands in for a router's `EventLoop`."""
-
-    def __init__(self) -> None:
-        self.now_s = 0.0
-        self._due: list[tuple[float, int, Callable[..., object], tuple[object, ...]]] = []
-        self._numbers = count()
-
-    def call_at(self, at_s: float, callback: Callable[..., object], *given: object) -> None:
-        """Schedule a callback with its arguments; one for the past runs in the present."""
-        due_s = at_s if at_s > self.now_s else self.now_s  # `max` is several times slower
-        heapq.heappush(self._due, (due_s, next(self._numbers), callback, given))
-
-    def post(self, callback: Callable[[], object]) -> None:
-        """Schedule a callback for the present."""
-        self.call_at(self.now_s, callback)
-
-    def run_until(self, until_s: float) -> None:
-        """Run all callbacks up to this time."""
-        due = self._due
-        while due and due[0][0] <= until_s:
-            self.now_s, _, callback, given = heapq.heappop(due)
-            callback(*given)
-        self.now_s = until_s
-
-
 class Client(Protocol):
     """Sends calls to the servers of the newest map that it has."""
 
     def update(self, published: ClusterMap, endpoints: EndpointSet) -> None:
         """Take a map, and the endpoints of SERVICE in it."""
 
-    def send(self, call: Call, key: bytes | None) -> tuple[str, Outcome]:
-        """Make a call; return the address of its server, and its outcome."""
+    def send(self, call: Call, key: bytes | None) -> Attempt:
+        """Send a call to one server, once."""
 
 
 class _Channel:
@@ -95,7 +69,6 @@ class DefaultClient:
         balancer.eject_outliers()
         balancer.prefer_tags = tags
         self._servers = servers
-        self._loop = loop
         self._router = Router(
             SERVICE,
             balancer,
@@ -111,19 +84,21 @@ class DefaultClient:
         """See `Client`."""
         self._router.update(endpoints)
 
-    def send(self, call: Call, key: bytes | None) -> tuple[str, Outcome]:
+    def send(self, call: Call, key: bytes | None) -> Attempt:
         """See `Client`."""
-        router = self._router
-        picked = router.pick(key, (), call.at_s)
+        picked = self._router.pick(key, (), call.at_s)
         assert picked is not None
         endpoint = picked[0]
-        end_s, error = outcome = self._servers[endpoint.address].submit(call)
+        on_end = partial(self._count_end, endpoint, call)
+        return self._servers[endpoint.address].submit(call, self, on_end)
+
+    def _count_end(self, endpoint: Endpoint, call: Call, outcome: Outcome) -> None:
+        end_s, error = outcome
         took_s = end_s - call.at_s
         if error is None:
-            self._loop.call_at(end_s, router.succeeded, endpoint, end_s, took_s, METHOD, took_s)
+            self._router.succeeded(endpoint, end_s, took_s, METHOD, took_s)
         else:
-            self._loop.call_at(end_s, router.failed, endpoint, error, end_s, took_s, False)
-        return endpoint.address, outcome
+            self._router.failed(endpoint, error, end_s, took_s, False)
 
 
 class RoundRobinClient:
@@ -142,11 +117,11 @@ class RoundRobinClient:
             self._balancer.pick(0.0)
         self._first_turn = 0
 
-    def send(self, call: Call, key: bytes | None) -> tuple[str, Outcome]:
+    def send(self, call: Call, key: bytes | None) -> Attempt:
         """See `Client`."""
         endpoint = self._balancer.pick(call.at_s, key)
         assert endpoint is not None
-        return endpoint.address, self._servers[endpoint.address].submit(call)
+        return self._servers[endpoint.address].submit(call, self)
 
 
 class XdsClient:
@@ -162,7 +137,7 @@ class XdsClient:
         self._addresses = [each.address for each in published.servers]
         self._borders = list(accumulate(shares_of(published.servers)))[:-1]
 
-    def send(self, call: Call, key: bytes | None) -> tuple[str, Outcome]:
+    def send(self, call: Call, key: bytes | None) -> Attempt:
         """See `Client`."""
         address = self._addresses[bisect(self._borders, call.draw)]
-        return address, self._servers[address].submit(call)
+        return self._servers[address].submit(call, self)

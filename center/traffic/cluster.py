@@ -18,11 +18,21 @@ from center.traffic.clients import (
     Client,
     DefaultClient,
     RoundRobinClient,
-    VirtualLoop,
     XdsClient,
 )
+from center.traffic.loop import VirtualLoop
 from center.traffic.scenarios import Call, Routing, Setup
-from center.traffic.servers import RESTART_S, ZONES, Outcome, Server, servers_of
+from center.traffic.servers import (
+    RESTART_S,
+    ZONES,
+    Attempt,
+    DefaultServer,
+    Machine,
+    Outcome,
+    PlainServer,
+    Server,
+    machines_of,
+)
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.tags import FIXED_WEIGHT
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
@@ -40,23 +50,23 @@ class Cluster:
     """The servers, the leader and the clients of one run.
 
     Args:
-        baseline: weights are fixed, and clients learn nothing.
+        baseline: weights are fixed, clients learn nothing, and servers have plain queues.
 
     Attributes:
-        servers: those with the scenario's trouble come first.
+        machines: those with the scenario's trouble come first.
         maps: the published maps with their times.
         moved_keys: the moves of slots between listed servers, as a share of all slots.
     """
 
     def __init__(self, setup: Setup, seed: int, *, baseline: bool = False) -> None:
-        self.servers = servers_of(setup.scenario, setup.servers, seed)
+        self.machines = machines_of(setup.scenario, setup.servers, seed)
         self.maps = [(STARTED_S, ClusterMap("simulated", 1, 0))]
         self.moved_keys = 0.0
         self._setup = setup
         self._baseline = baseline
         self._rng = Random(f"cluster {seed}")
         self._loop = VirtualLoop()
-        self._by_address = {each.address: each for each in self.servers}
+        self._servers = {each.address: self._new_server(each) for each in self.machines}
         self._usage: dict[str, Usage] = {}  # as the leader has it
         self._usage_elsewhere: dict[str, Usage] = {}
         self._planner = SlotPlanner(usage_of=self._usage.get)
@@ -72,55 +82,65 @@ class Cluster:
         """Make the calls; return the address of the server and the outcome of each."""
         clients = self._clients
         has_keys = self._setup.routing is Routing.KEYS
-        results = []
+        attempts = []
         for call in calls:
             self._loop.run_until(call.at_s)
             client = clients[math.floor(call.caller * len(clients))]
-            results.append(client.send(call, call.key if has_keys else None))
-        self._loop.run_until(self._setup.scenario.duration_s)
-        return results
+            attempts.append(client.send(call, call.key if has_keys else None))
+        last_deadline_s = max((call.deadline_s for call in calls), default=0.0)
+        self._loop.run_until(max(self._setup.scenario.duration_s, last_deadline_s))
+        return list(map(_result_of, attempts))
+
+    def _new_server(self, machine: Machine) -> Server:
+        if self._baseline:
+            return PlainServer(machine, self._loop)
+        return DefaultServer(machine, self._loop, self._setup.edition)
 
     def _new_client(self, index: int) -> Client:
         tags = (ZONES[index % 5 == 4],) if self._setup.scenario.zones else ()
         seed = self._rng.random()
         if self._setup.routing is Routing.XDS:
-            return XdsClient(self._by_address)
+            return XdsClient(self._servers)
         if self._baseline:
-            return RoundRobinClient(self._by_address, tags, Random(seed))
-        return DefaultClient(self._by_address, tags, Random(seed), self._loop)
+            return RoundRobinClient(self._servers, tags, Random(seed))
+        return DefaultClient(self._servers, tags, Random(seed), self._loop)
 
     def _schedule(self) -> None:
         """Schedule the restarts, and the periodic tasks, each with a random phase."""
-        for stop_s in sorted({each.stop_s for each in self.servers} - {math.inf}):
+        for stop_s in sorted({each.stop_s for each in self.machines} - {math.inf}):
             for at_s in (stop_s, stop_s + RESTART_S):
                 self._loop.call_at(at_s, self._register, at_s)
         self._repeat(self._round)
         if self._baseline:
-            for server in self.servers:
-                server.reports = False
             return
         self._repeat(lambda: self._usage.update(self._usage_elsewhere))
-        for server in self.servers:
+        for address, server in self._servers.items():
+            assert isinstance(server, DefaultServer)
             center = self._usage_elsewhere if self._rng.randrange(CENTERS) else self._usage
-            self._repeat(partial(self._report, server, center))
+            self._repeat(partial(self._report, address, server, center))
 
     def _repeat(self, task: Callable[[], object]) -> None:
+        """Run a task in each round for as long as calls arrive."""
+
         def run() -> None:
-            task()
-            self._loop.call_at(self._loop.now_s + ROUND_S, run)
+            if self._loop.now_s <= self._setup.scenario.duration_s:
+                task()
+                self._loop.call_at(self._loop.now_s + ROUND_S, run)
 
         self._loop.call_at(ROUND_S * self._rng.random(), run)
 
-    def _report(self, server: Server, center: dict[str, Usage]) -> None:
-        center[server.address] = server.report(self._loop.now_s)
+    def _report(self, address: str, server: DefaultServer, center: dict[str, Usage]) -> None:
+        center[address] = server.report(self._loop.now_s)
 
     def _register(self, now_s: float) -> None:
         """Publish a change of the servers, which reaches all clients at once."""
         fixed = (FIXED_WEIGHT,) if self._baseline else ()
-        changes: dict[str, ServerEntry | None] = dict.fromkeys(sorted(self._by_address))
-        for address, server in self._by_address.items():
-            if server.is_listed(now_s):
-                changes[address] = ServerEntry(address, (SERVICE,), tags=server.tags + fixed)
+        changes: dict[str, ServerEntry | None] = dict.fromkeys(sorted(self._servers))
+        for each in self.machines:
+            if each.is_listed(now_s):
+                changes[each.address] = ServerEntry(
+                    each.address, (SERVICE,), tags=each.tags + fixed
+                )
         self._plan(PlanRequest(changes, now_s))
         self._at_rest = False
         for client in self._clients:
@@ -162,3 +182,8 @@ class Cluster:
         self.maps.append((request.now_s, planned))
         self._endpoints = planned.endpoints_of(SERVICE)
         return True
+
+
+def _result_of(attempt: Attempt) -> tuple[str, Outcome]:
+    assert attempt.outcome is not None, "a call has outlasted its deadline"
+    return attempt.address, attempt.outcome

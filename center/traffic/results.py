@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 
 from center.traffic.cluster import Cluster
 from center.traffic.scenarios import Call, Routing, Scenario, Setup, calls_of
-from center.traffic.servers import Outcome, servers_of, shared_queue
+from center.traffic.servers import Outcome, machines_of, shared_queue
+from libevrpc.compat import DEFAULT_EDITION
 
 SERVERS, CLIENTS = (2, 4, 100), (1, 50)
 TOLERANCE = 1.1
@@ -79,9 +80,12 @@ def compare(
     seeds: Sequence[int],
     clients: Sequence[int] = CLIENTS,
     routings: Sequence[Routing] = tuple(Routing),
+    edition: str = DEFAULT_EDITION,
 ) -> list[Comparison]:
     """Run a scenario for each number of clients and each routing, pooled over the seeds."""
-    setups = [Setup(scenario, servers, count, each) for each in routings for count in clients]
+    setups = [
+        Setup(scenario, servers, count, each, edition) for each in routings for count in clients
+    ]
     comparisons = [Comparison(setup) for setup in setups]
     for seed in seeds:
         calls = calls_of(scenario, servers, seed)
@@ -113,7 +117,7 @@ def ideal_of(scenario: Scenario, servers: int, seeds: Sequence[int]) -> Tally:
     ideal = Tally()
     for seed in seeds:
         calls = calls_of(scenario, servers, seed)
-        ideal.add(calls, shared_queue(servers_of(scenario, servers, seed), calls))
+        ideal.add(calls, shared_queue(machines_of(scenario, servers, seed), calls))
     return ideal
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from random import Random
 from typing import NamedTuple
 
+from libevrpc.compat import DEFAULT_EDITION
 from libevrpc.errors import StatusCode
 
 CALL_S, CALL_S_OF_MANY, MANY_SERVERS = 0.1, 0.5, 20
@@ -16,6 +17,7 @@ and leaves the leader and the clients less evidence."""
 KEYS = 1_000_000
 HOT_KEY = b"popular"
 BURST_S, BURST_PERIOD_S = 6.0, 16.0
+HIGH_LOAD = 0.8
 
 
 class Routing(StrEnum):
@@ -84,7 +86,7 @@ class Scenario:
     restarts: bool = False
 
 
-SCENARIOS = {
+_USUAL = {
     "fails": Scenario("A server fails quickly", Trouble(failing=1.0)),
     "slow": Scenario(
         "A server is three times slower", Trouble(slowness=3.0), load=0.4, patience=10.0
@@ -122,15 +124,22 @@ SCENARIOS = {
         spread=1.0,
     ),
 }
+SCENARIOS = _USUAL | {
+    f"{name}-{100 * HIGH_LOAD:.0f}": replace(scenario, load=HIGH_LOAD)
+    for name, scenario in _USUAL.items()
+    if scenario.load < HIGH_LOAD
+}
+"""Each scenario at its usual load, and then at HIGH_LOAD, where little or no capacity is spare."""
 
 
 class Setup(NamedTuple):
-    """A scenario with its numbers of servers and clients, and their way to choose."""
+    """A scenario with its numbers of servers and clients, a routing and an edition."""
 
     scenario: Scenario
     servers: int
     clients: int
     routing: Routing
+    edition: str = DEFAULT_EDITION
 
 
 @dataclass(slots=True)

@@ -1,17 +1,22 @@
-"""Modelled servers: workers that take calls from a queue in the order of their arrival."""
+"""Modelled servers: workers that take calls from libevrpc's queue, or from a plain one."""
 
 from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from random import Random
+from typing import Protocol
 
+from center.traffic.loop import VirtualLoop
 from center.traffic.scenarios import NO_TROUBLE, Call, Scenario, Trouble
 from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.tags import share_tag
 from libevrpc.cluster.usage import Usage, UsageMeter
-from libevrpc.errors import RpcError, StatusCode
+from libevrpc.compat import Rule
+from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.server.calls.overload import CallQueue, MethodQueue, Ticket
 
 QUICK_S = 0.001
 """How long a call takes that fails at once."""
@@ -25,34 +30,40 @@ _ERRORS: dict[StatusCode, RpcError] = {
     code: RpcError(code, "simulated") for code in StatusCode if code is not StatusCode.OK
 }
 _TIMED_OUT = _ERRORS[StatusCode.DEADLINE_EXCEEDED]
+_REFUSED = RpcError.from_errno(Errno.LIMIT, "simulated")
 
 Outcome = tuple[float, RpcError | None]
 """When a call ends for its caller, and its error."""
 
 
-class Server:
-    """One server. The outcome of a call is known when it arrives, since no later call overtakes it.
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """A call at the server that its client has chosen.
+
+    Attributes:
+        on_end: is given the outcome at the time when the call ends.
+        outcome: None until it is known.
+    """
+
+    call: Call
+    address: str
+    on_end: Callable[[Outcome], object] | None = None
+    outcome: Outcome | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """The workers and the handler of one server, whichever queue is in front of them.
 
     Attributes:
         stop_s: when it leaves the map for RESTART_S. It finishes the calls that it has.
-        reports: whether it records its calls for `report`.
     """
 
-    def __init__(
-        self, address: str, workers: int, trouble: Trouble, tags: tuple[str, ...], stop_s: float
-    ) -> None:
-        self.address = address
-        self.workers = workers
-        self.trouble = trouble
-        self.tags = tags
-        self.stop_s = stop_s
-        self.reports = True
-        self._free_s = [0.0] * workers  # a heap of the times at which the workers become free
-        self._runs: list[tuple[float, float]] = []  # the starts and ends that are not counted yet
-        self._outcomes: list[Outcome] = []  # likewise
-        self._busy_s = 0.0
-        self._successes = self._errors = self._faults = 0
-        self._meter = UsageMeter(workers, -1.0)
+    address: str
+    workers: int
+    trouble: Trouble
+    tags: tuple[str, ...]
+    stop_s: float
 
     def is_listed(self, now_s: float) -> bool:
         """Return whether the server is registered."""
@@ -77,67 +88,149 @@ class Server:
             end_s = start_s + call.work_s * trouble.slowness
         return end_s, (end_s, error) if end_s < call.deadline_s else (call.deadline_s, _TIMED_OUT)
 
-    def submit(self, call: Call) -> Outcome:
-        """Queue a call."""
+
+class Server(Protocol):
+    """Queues the calls for one machine."""
+
+    def submit(
+        self, call: Call, caller: object, on_end: Callable[[Outcome], object] | None = None
+    ) -> Attempt:
+        """Take a call that arrives now on the connection of `caller`."""
+
+
+class PlainServer:
+    """The baseline: it runs calls in the order of their arrival, and sends no reports.
+
+    No call overtakes another, so each outcome is known on arrival and needs no event.
+    """
+
+    def __init__(self, machine: Machine, loop: VirtualLoop) -> None:
+        self._machine = machine
+        self._loop = loop
+        self._free_s = [0.0] * machine.workers  # a heap of the times at which they become free
+
+    def submit(
+        self, call: Call, caller: object, on_end: Callable[[Outcome], object] | None = None
+    ) -> Attempt:
+        """See `Server`."""
         free_s = self._free_s[0]
         start_s = free_s if free_s > call.at_s else call.at_s  # `max` is several times slower
-        end_s, outcome = self.run(call, start_s)
+        end_s, outcome = self._machine.run(call, start_s)
         if end_s > start_s:
             heapq.heapreplace(self._free_s, end_s)
-        if self.reports:
-            self._runs.append((start_s, end_s))
-            self._outcomes.append(outcome)
-        return outcome
+        if on_end is not None:
+            self._loop.call_at(outcome[0], on_end, outcome)
+        return Attempt(call, self._machine.address, on_end, outcome)
 
-    def _count_runs(self, now_s: float) -> None:
-        unfinished = []
-        for start_s, end_s in self._runs:
-            if end_s <= now_s:
-                self._busy_s += end_s - start_s
-            elif start_s < now_s:
-                self._busy_s += now_s - start_s
-                unfinished.append((now_s, end_s))
-            elif start_s < end_s:
-                unfinished.append((start_s, end_s))
-        self._runs = unfinished
 
-    def _count_outcomes(self, now_s: float) -> None:
-        unfinished = []
-        for end_s, error in self._outcomes:
-            if end_s > now_s:
-                unfinished.append((end_s, error))
-            elif error is None:
-                self._successes += 1
-            else:
-                self._errors += 1
-                self._faults += is_fault(error)
-        self._outcomes = unfinished
+class DefaultServer:
+    """A libevrpc server with one method. It drives `CallQueue` as the real workers do."""
+
+    def __init__(self, machine: Machine, loop: VirtualLoop, edition: str) -> None:
+        self._machine = machine
+        self._loop = loop
+        self._refuses_excess = Rule.REFUSES_EXCESS_CALLS.holds(edition)
+        takes_turns = Rule.CALLS_TAKE_TURNS.holds(edition)
+        self._queue: CallQueue[Attempt] = CallQueue(machine.workers, takes_turns=takes_turns)
+        self._method = MethodQueue()
+        self._busy_s = 0.0  # the time of all busy workers
+        self._counted_s = 0.0  # the instant up to which `_busy_s` is counted
+        self._successes = self._errors = self._faults = 0
+        self._meter = UsageMeter(machine.workers, -1.0)
+
+    def submit(
+        self, call: Call, caller: object, on_end: Callable[[Outcome], object] | None = None
+    ) -> Attempt:
+        """See `Server`."""
+        now_s = call.at_s
+        attempt = Attempt(call, self._machine.address, on_end)
+        ticket = Ticket(attempt, self._method, caller, now_s, call.deadline_s)
+        if self._refuses_excess and self._method.misses.are_recent(now_s):
+            self._refuse(self._queue.take_stale(self._method, now_s))
+            if not self._queue.admits(ticket, now_s):
+                self._refuse([attempt])
+                return attempt
+        self._queue.add(ticket)
+        if self._method.running < self._machine.workers:
+            self._count_busy_time(now_s)
+            self._start_next(now_s)
+        else:
+            self._loop.call_at(call.deadline_s, self._expire, attempt)
+        return attempt
 
     def report(self, now_s: float) -> Usage:
         """Return the usage since the last report."""
-        self._count_runs(now_s)
-        self._count_outcomes(now_s)
+        self._count_busy_time(now_s)
         return self._meter.measure(
             now_s, self._busy_s, self._successes, self._errors, self._faults, BACKGROUND_LOAD
         )
 
+    def _start_next(self, now_s: float) -> None:
+        """Let a free worker look for a call. Skipped calls that are not refused will expire."""
+        skipped: list[Attempt] = []
+        ticket = self._queue.take(now_s, skipped)
+        if skipped and self._refuses_excess:
+            self._refuse(skipped)
+        if ticket is None:
+            return
+        free_s, outcome = self._machine.run(ticket.job.call, now_s)
+        if free_s > ticket.deadline_s:  # A call that has not waited has no timer yet.
+            self._loop.call_at(ticket.deadline_s, self._expire, ticket.job)
+        self._loop.call_at(free_s, self._return, ticket, outcome)
 
-def servers_of(scenario: Scenario, count: int, seed: int) -> list[Server]:
-    """Return the servers of one run; those with the scenario's trouble come first."""
+    def _return(self, ticket: Ticket[Attempt], outcome: Outcome) -> None:
+        """End the run of a call, and give its worker the next one."""
+        now_s = self._loop.now_s
+        self._count_busy_time(now_s)
+        self._end(ticket.job, outcome)
+        self._queue.note_return(ticket, now_s, is_missed=outcome[1] is _TIMED_OUT)
+        self._start_next(now_s)
+
+    def _expire(self, attempt: Attempt) -> None:
+        if attempt.outcome is None:
+            now_s = self._loop.now_s
+            self._queue.remove(attempt, now_s, is_missed=True)
+            self._end(attempt, (now_s, _TIMED_OUT))
+
+    def _refuse(self, attempts: list[Attempt]) -> None:
+        for attempt in attempts:
+            self._end(attempt, (self._loop.now_s, _REFUSED))
+
+    def _end(self, attempt: Attempt, outcome: Outcome) -> None:
+        """Count the first outcome of a call, and tell its client."""
+        if attempt.outcome is not None:
+            return
+        attempt.outcome = outcome
+        if (error := outcome[1]) is None:
+            self._successes += 1
+        else:
+            self._errors += 1
+            self._faults += is_fault(error)
+        if attempt.on_end is not None:
+            attempt.on_end(outcome)
+
+    def _count_busy_time(self, now_s: float) -> None:
+        """Bring `_busy_s` up to date, as is needed before a run begins or ends."""
+        self._busy_s += self._method.running * (now_s - self._counted_s)
+        self._counted_s = now_s
+
+
+def machines_of(scenario: Scenario, count: int, seed: int) -> list[Machine]:
+    """Return the machines of one run; those with the scenario's trouble come first."""
     ports = Random(f"servers {seed}").sample(range(10_000, 60_000), count)
     troubled = max(1, round(scenario.trouble.servers * count))
-    servers = []
+    machines = []
     for index, port in enumerate(ports):
         tags: tuple[str, ...] = (ZONES[index % 2],) if scenario.zones else ()
         if scenario.canary and index == 0:
             tags += (share_tag(min(CANARY_PERCENT, 100 / count)),)
         stop_s = FIRST_RESTART_S + index % 4 * RESTART_PERIOD_S if scenario.restarts else math.inf
         trouble = scenario.trouble if index < troubled else NO_TROUBLE
-        servers.append(Server(f"127.0.0.1:{port}", scenario.workers, trouble, tags, stop_s))
-    return servers
+        machines.append(Machine(f"127.0.0.1:{port}", scenario.workers, trouble, tags, stop_s))
+    return machines
 
 
-def shared_queue(servers: Sequence[Server], calls: Sequence[Call]) -> Iterator[Outcome]:
+def shared_queue(servers: Sequence[Machine], calls: Sequence[Call]) -> Iterator[Outcome]:
     """Yield the outcomes if all calls wait in one queue, whatever their keys and zones.
 
     The fastest idle worker takes the next call. Servers that can answer no call take none.
@@ -162,7 +255,7 @@ def shared_queue(servers: Sequence[Server], calls: Sequence[Call]) -> Iterator[O
         yield outcome
 
 
-def _usable_from_s(server: Server, now_s: float) -> float:
+def _usable_from_s(server: Machine, now_s: float) -> float:
     trouble = server.trouble_at(now_s)
     if trouble.hangs or trouble.failing == 1.0:
         return trouble.end_s

@@ -6,6 +6,7 @@ Usage: python -m center.traffic --json | python tools/generate/traffic_figures.p
 from __future__ import annotations
 
 import json
+import math
 import sys
 from pathlib import Path
 from typing import Any
@@ -23,8 +24,10 @@ ROUTINGS = {
     "keys": ("#ea580c", "with keys"),
     "xds": ("#111827", "by weights alone (xDS)"),
 }
-LEFT, TOP, PANEL, UNIT, LINE = 250, 56, 270, 200, 28
+LEFT, TOP, PANEL, UNIT, LINE = 290, 56, 270, 200, 28
 """Pixels; UNIT is the width of a ratio of 1."""
+RATIO_MAX = 1.25
+"""The plot shows higher ratios at this one."""
 
 
 def ratio(row: Row, measure: str) -> float | None:
@@ -32,7 +35,7 @@ def ratio(row: Row, measure: str) -> float | None:
     ours, baseline = row[measure]["defaults"], row[measure]["baseline"]
     if baseline:
         return float(ours / baseline)
-    return float("inf") if ours else None
+    return math.inf if ours else None
 
 
 def table(scenarios: dict[str, list[Row]]) -> str:
@@ -41,13 +44,13 @@ def table(scenarios: dict[str, list[Row]]) -> str:
         "| Scenario | Load | Failed calls, % | Worst ratio | p99, ms | Worst ratio |",
         "| --- | ---: | ---: | ---: | ---: | ---: |",
     ]
-    for title, rows in scenarios.items():
+    for name, rows in scenarios.items():
         shown = next((row for row in rows if SHOWN.items() <= row.items()), rows[0])
-        cells = [title, f"{SCENARIOS[shown['scenario']].load:.0%}"]
+        cells = [SCENARIOS[name].title, f"{SCENARIOS[name].load:.0%}"]
         for measure, scale, digits in (("failed", 100 / shown["calls"], 1), ("p99_s", 1000, 0)):
             ratios = [each for row in rows if (each := ratio(row, measure)) is not None]
             cells.append(" / ".join(f"{n * scale:,.{digits}f}" for n in shown[measure].values()))
-            cells.append(f"{max(ratios):.2f}" if ratios else "")
+            cells.append(f"{max(ratios):.2f}".replace("inf", "∞") if ratios else "")
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 
@@ -66,7 +69,7 @@ def _panel(scenarios: dict[str, list[Row]], measure: str, left: int) -> list[str
     for line, rows in enumerate(scenarios.values()):
         for row in rows:
             if (found := ratio(row, measure)) is not None:
-                x = left + min(found, 1.25) * UNIT
+                x = left + min(found, RATIO_MAX) * UNIT
                 y = TOP + LINE * line + 7 * (1 + list(ROUTINGS).index(row["routing"]))
                 colour = ROUTINGS[row["routing"]][0]
                 parts.append(f'<circle cx="{x:.1f}" cy="{y}" r="3" fill="{colour}" opacity=".6"/>')
@@ -76,9 +79,10 @@ def _panel(scenarios: dict[str, list[Row]], measure: str, left: int) -> list[str
 def plot(scenarios: dict[str, list[Row]]) -> str:
     """Return an SVG image with a dot for each setup and measure."""
     parts = ['<rect width="100%" height="100%" fill="white"/>']
-    for place, (colour, name) in enumerate(ROUTINGS.values()):
-        parts.append(_text(LEFT + 130 * place, 20, f"&#9679; {name}", "start", colour))
-    for line, title in enumerate(scenarios):
+    for place, (colour, label) in enumerate(ROUTINGS.values()):
+        parts.append(_text(LEFT + 130 * place, 20, f"&#9679; {label}", "start", colour))
+    for line, name in enumerate(scenarios):
+        title = f"{SCENARIOS[name].title}, {SCENARIOS[name].load:.0%}"
         y = TOP + LINE * line
         if line % 2 == 0:
             parts.append(f'<rect y="{y}" width="100%" height="{LINE}" fill="#f3f4f6"/>')
@@ -96,7 +100,7 @@ def main() -> None:
         sys.exit(__doc__)
     scenarios: dict[str, list[Row]] = {}
     for row in map(json.loads, sys.stdin):
-        scenarios.setdefault(SCENARIOS[row["scenario"]].title, []).append(row)
+        scenarios.setdefault(row["scenario"], []).append(row)
     if not scenarios:
         sys.exit("standard input has no results")
     Path(sys.argv[1]).write_text(plot(scenarios), encoding="utf-8")
