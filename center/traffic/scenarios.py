@@ -86,7 +86,7 @@ class Scenario:
     restarts: bool = False
 
 
-_USUAL = {
+USUAL_SCENARIOS = {
     "fails": Scenario("A server fails quickly", Trouble(failing=1.0)),
     "slow": Scenario(
         "A server is three times slower", Trouble(slowness=3.0), load=0.4, patience=10.0
@@ -124,9 +124,9 @@ _USUAL = {
         spread=1.0,
     ),
 }
-SCENARIOS = _USUAL | {
+SCENARIOS = USUAL_SCENARIOS | {
     f"{name}-{100 * HIGH_LOAD:.0f}": replace(scenario, load=HIGH_LOAD)
-    for name, scenario in _USUAL.items()
+    for name, scenario in USUAL_SCENARIOS.items()
     if scenario.load < HIGH_LOAD
 }
 """Each scenario at its usual load, and then at HIGH_LOAD, where little or no capacity is spare."""

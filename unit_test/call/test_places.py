@@ -3,6 +3,7 @@
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -112,6 +113,17 @@ def test_a_request_carries_the_time_that_is_left(world, site, pages, kind, paddi
     else:
         left_s = client.call("Pages.left", bytes(padding), timeout_s=10, idempotent=True)
     assert left_s == pytest.approx(7, abs=0.05)
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_under_overload_the_places_go_to_calls_that_have_time_left(site, pages):
+    async def fetch_later(number):
+        await asyncio.sleep(number / 2)
+        return await client.call("Pages.fetch", number, timeout_s=5.2)
+
+    client = site.async_client(**ONE_PLACE)
+    results = together(*(partial(fetch_later, number) for number in range(80)))
+    assert sum(not isinstance(each, RpcError) for each in results[20:]) >= 28
 
 
 def test_a_future_fails_at_the_limit(world, site, pages):

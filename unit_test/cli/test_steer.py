@@ -201,3 +201,22 @@ def test_several_processes_are_steered_as_one(cluster, serve, run, tmp_path):
     wait_until(lambda: states() == ["UP"] * 2)
     assert "until its application is ready" not in operator("resume", address).out
     assert "share by ops" in parent.log.read_text()
+
+
+def test_a_drain_waits_for_the_handlers_of_all_processes_whose_callers_have_left(run, tmp_path):
+    ops, address = tokens(tmp_path, "ops"), f"{HOST}:9720"
+    parent = Parent(tmp_path, address, {"admins": "ops", "token_file": ops}).start()
+    drain = "drain", address, "--force", "--token-file", ops
+    try:
+        parent.ready()
+        with RpcClient(address, token_file=ops) as client:
+            client.future("Process.hold", str(tmp_path))
+            wait_until(lambda: list(tmp_path.glob("*-call")))
+        wait_until(lambda: run(*drain, "--json").json["in_flight"] == 0)
+        assert run(*drain, "--json").json["unfinished"] == 1
+        assert "0 calls in flight, 1 unfinished without a caller" in run(*drain).out
+        assert "and 1 unfinished without a caller" in run(*drain, "--within", "1.5").err
+        (tmp_path / "go").touch()
+        assert run(*drain, "--wait").status == 0
+    finally:
+        parent.end()

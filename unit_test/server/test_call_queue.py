@@ -39,13 +39,18 @@ class Queue(CallQueue):
         self.put("missed", now_s - timeout_s, timeout_s)
         assert self.remove("missed", now_s, is_missed=True)
 
+    def overload(self, now_s):
+        """Have a call missed while the queue has an excess, and remove that excess again."""
+        self.miss(now_s)
+        self.method.misses.add(10, now_s)
 
-def standing(**given):
-    """Return a queue of calls of 1 s, named after the seconds 0 to 9 at which they arrived."""
+
+def standing(calls_per_s=1, **given):
+    """Return a queue of calls of 1 s, named after the times within 10 s at which they arrived."""
     queue = Queue(**given)
     queue.measure(1)
-    for second in range(10):
-        queue.put(second, second)
+    for number in range(10 * calls_per_s):
+        queue.put(number / calls_per_s, number / calls_per_s)
     return queue
 
 
@@ -54,16 +59,22 @@ def test_nothing_is_skipped_before_a_miss():
 
 
 def test_after_a_miss_a_call_needs_time_for_its_run_and_a_margin():
+    queue = standing(calls_per_s=2)
+    queue.miss(9.5)
+    assert (queue.next(9.5).job, queue.skipped) == (2.5, [0, 0.5, 1, 1.5, 2])
+
+
+def test_only_the_excess_is_skipped():
     queue = standing()
     queue.miss(9.5)
-    assert (queue.next(9.5).job, queue.skipped) == (3, [0, 1, 2])
+    assert (queue.next(9.5).job, queue.skipped) == (2, [0, 1])
 
 
 def test_long_after_a_miss_a_call_needs_only_time_for_its_run():
-    queue = standing()
+    queue = standing(calls_per_s=2)
     queue.miss(-5)
     assert queue.next(8.5).job == 0
-    assert queue.next(10.5).job == 4  # The first call without that time has renewed the miss.
+    assert queue.next(10).job == 3  # The first call without that time has renewed the miss.
 
 
 @pytest.mark.parametrize("is_missed", [False, True])
@@ -91,10 +102,12 @@ def test_the_miss_of_a_shorter_time_out_skips_no_call():
 
 
 def test_no_call_is_skipped_for_one_that_is_as_late():
-    queue = standing()
-    queue.miss(18.5)
-    queue.remove(9, 18.5)
-    assert queue.next(18.5).job == 0
+    queue = Queue()
+    queue.measure(1)
+    queue.miss(9)
+    for number in range(20):
+        queue.put(number, 0)
+    assert queue.next(9.5).job == 0
 
 
 def test_no_call_is_skipped_that_a_worker_would_have_time_for():
@@ -109,9 +122,9 @@ def test_no_call_is_skipped_that_a_worker_would_have_time_for():
 def test_a_call_that_has_hardly_waited_is_not_skipped():
     queue = Queue()
     queue.measure(1)
-    queue.miss(0)
     queue.put("hurried", 0, timeout_s=0.5)
     queue.put("patient", 0)
+    queue.miss(0)
     assert queue.next(0.04).job == "hurried"
 
 
@@ -123,13 +136,14 @@ def test_a_call_that_has_hardly_waited_is_not_skipped():
         (9, 9.9, False, False),
         (0.5, 10.1, True, False),  # It has hardly waited.
         (2, 12.1, True, False),  # It would have been late without a wait.
+        (5, 10.1, True, False),  # Its run is an outlier.
     ],
 )
 def test_a_late_run_is_a_miss_only_if_its_wait_has_caused_that(
     started_s, returned_s, is_missed, counts
 ):
-    queue = Queue()
-    queue.put("call", 0)
+    queue = standing(calls_per_s=2)
+    queue.measure(1)
     queue.note_return(queue.next(started_s), returned_s, is_missed)
     assert queue.method.misses.concern(10) == counts
 
@@ -156,10 +170,17 @@ def test_estimates_expire_and_weight_runs_by_their_length():
     runs = RunTimes()
     for run_s in [0.001, 2.0] * 50:
         runs.add(run_s, 10, 0)
-    assert (runs.mean_s(39), runs.costly_s(39)) == pytest.approx((1, 2), rel=0.02)
+    assert (runs.mean_s(39), runs.costly_s(39)) == pytest.approx((1, 2), rel=0.03)
     assert (runs.mean_s(40), runs.costly_s(40)) == (0, 0)
     runs.add(0.5, 10, 40)
     assert runs.costly_s(40) == 0.5
+
+
+def test_one_long_run_does_not_decide_the_estimates():
+    runs = RunTimes()
+    for run_s in (0.5, 9, 0.5):
+        runs.add(run_s, 10, 0)
+    assert (runs.mean_s(0), runs.costly_s(0)) == (0.5, 0.5)
 
 
 def test_a_miss_has_its_effect_for_as_long_as_the_overload_has_lasted():
@@ -198,7 +219,7 @@ def admitted(queue, now_s, **options):
 def test_after_a_miss_a_queue_admits_a_short_wait_or_its_reserve(run_s, starts_together, count):
     queue = Queue(starts_together=starts_together)
     queue.measure(run_s - 1e-6)
-    queue.miss(0)
+    queue.overload(0)
     assert admitted(queue, 0) == count
     assert admitted(queue, 0, timeout_s=20) == 100
     assert admitted(queue, 10) == 100
@@ -207,17 +228,28 @@ def test_after_a_miss_a_queue_admits_a_short_wait_or_its_reserve(run_s, starts_t
 def test_a_full_queue_admits_the_first_calls_of_another_caller():
     queue = Queue(takes_turns=True)
     queue.measure(0.1 - 1e-6)
-    queue.miss(0)
+    queue.overload(0)
     assert [admitted(queue, 0, caller=each) for each in ("greedy", "modest")] == [16, 7]
 
 
-def test_a_method_whose_queue_has_run_empty_is_admitted_again():
+@pytest.mark.parametrize("of_method", [False, True])
+def test_a_queue_that_has_run_empty_admits_calls_again(of_method):
     queue = Queue()
     queue.measure(1)
-    queue.miss(0)
-    queue.put("last", 0)
+    queue.overload(0)
+    if of_method:
+        queue.put("last", 0)
+        queue.put("other", 0, method=MethodQueue())
     queue.next(0)
     assert admitted(queue, 0) == 100
+
+
+@pytest.mark.parametrize(("run_s", "refuses"), [(0.1, False), (1, True)])
+def test_a_miss_begins_refusals_only_if_the_queue_has_an_excess(run_s, refuses):
+    queue = standing()
+    queue.measure(run_s, runs=5)
+    queue.miss(9.5)
+    assert (admitted(queue, 9.5) < 100) == refuses
 
 
 def test_each_new_call_replaces_some_that_have_waited_far_too_long():
@@ -225,7 +257,7 @@ def test_each_new_call_replaces_some_that_have_waited_far_too_long():
     for number in range(12):
         queue.put(number, number / 10)
     assert queue.take_stale(queue.method, 4) == []
-    queue.miss(4)
+    queue.overload(4)
     taken = [queue.take_stale(queue.method, now_s) for now_s in (4.05, 4.05, 5)]
     assert taken == [list(range(STALE_PER_ARRIVAL)), [8, 9, 10], [11]]
 
@@ -239,6 +271,33 @@ def test_callers_take_turns_and_keep_their_own_order():
         queue.put(job, 0, caller=job[0])
     queue.remove("a2", 0)
     assert [queue.next(0).job for _ in range(5)] == ["a1", "b1", "c1", "a3", "b2"]
+
+
+@pytest.mark.parametrize(
+    ("now_s", "run_s", "timeout_s", "first"),
+    [(4.9, 1, 10, "b"), (5, 1, 10, "a2"), (5, 6, 10, "b"), (5, 1, 5, "b")],
+    ids=["early", "urgent", "with an excess", "the other is due first"],
+)
+def test_turns_do_not_make_the_oldest_call_late(now_s, run_s, timeout_s, first):
+    queue = Queue(takes_turns=True)
+    queue.measure(run_s)
+    queue.put("a1", 0, caller="a")
+    queue.put("a2", 0, caller="a")
+    queue.put("b", 1, timeout_s, caller="b")
+    assert [queue.next(1).job, queue.next(now_s).job] == ["a1", first]
+
+
+def test_a_method_owes_no_turns_for_the_time_in_which_it_was_alone():
+    queue, other = Queue(takes_turns=True), MethodQueue()
+    queue.put("long", 0, inf)
+    long = queue.next(0)
+    for number in range(20):
+        queue.put(number, 59, inf, method=other)
+    queue.put("next", 59.5, inf)
+    queue.note_return(long, 60, is_missed=False)
+    for second in (60, 61):
+        queue.note_return(ticket := queue.next(second), second + 1.1, is_missed=False)
+    assert ticket.job == "next"
 
 
 def test_the_method_with_fewer_workers_comes_first():

@@ -32,11 +32,20 @@ def test_only_the_excess_is_refused(load):
         (32, about(1), lambda _: 30),
         (5000, lambda _, rng: rng.uniform(0.5, 5.5), lambda _: 30),
         (5000, about(lambda at_s: 1 if at_s < 20 else 3), lambda _: 30),
+        (5000, about(lambda at_s: 1 if at_s < 20 else 3.8), lambda _: 60),
         (5000, about(3.5), lambda at_s: 5 + at_s),
         (5000, lambda _, rng: min(4.2, rng.expovariate(0.1)), lambda _: 30),
         (5000, about(60), lambda _: 30),
     ],
-    ids=["nearly full", "uneven", "slower", "more calls", "long polls", "polls that expire"],
+    ids=[
+        "nearly full",
+        "uneven",
+        "slower",
+        "much slower",
+        "more calls",
+        "long polls",
+        "polls that expire",
+    ],
 )
 def test_nothing_is_refused_where_fewer_calls_would_be_no_quicker(places, run_s, rate):
     method = Method(DeadlineLimiter(), places, 5)
@@ -64,6 +73,12 @@ def test_a_limit_that_refuses_nothing_ends():
     method = Method(DeadlineLimiter(), 32, 5)
     method.play(about(2), lambda at_s: 48 if at_s < 20 else 8, 50)
     assert (method.refused > 0, method.limiter.limit) == (True, 0)
+
+
+def test_the_limit_ends_when_the_method_has_been_idle():
+    limiter = overloaded()
+    limiter.in_flight = 0
+    assert all(limiter.acquire(5, now_s=60) for _ in range(1000))
 
 
 def test_a_hung_pool_leaves_the_lowest_limit():

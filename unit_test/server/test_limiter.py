@@ -89,6 +89,14 @@ def test_an_overloaded_method_that_becomes_quicker_gets_all_its_calls():
     assert share_served(calls, 70) == 1
 
 
+@pytest.mark.parametrize("outage_s", [5, 60])
+def test_the_limit_is_back_with_the_first_success_after_an_outage(outage_s):
+    calls = served(
+        lambda at_s: 9 if 0 < at_s - 5 < outage_s else 0.1, lambda _: 100, 70, timeout_s=1
+    )
+    assert share_served(calls, 5 + outage_s + 1.5) > 0.99
+
+
 def test_a_quiet_time_does_not_lower_the_limit():
     method = Method(AutoLimiter(), 5000, 60)
     method.play(lambda *_: 1, lambda at_s: 200 if at_s < 30 else 1, 120)

@@ -163,6 +163,32 @@ def test_a_queued_call_that_ends_frees_its_place_at_once(world, start, method, l
     assert not failures(admitted)
 
 
+def test_a_stopping_server_returns_the_calls_that_it_skips(world, start):
+    site = start()
+    calls = site.offer("threads", 12, (0, 15), 1)
+    site.play(then_s=0)
+    site.server.stop(10)
+    site.play()
+    returned = [each for each in failures(calls) if each.error.errno == Errno.STOPPING]
+    assert [each for each in returned if each.took_s > 2]
+
+
+@in_editions
+def test_one_slow_run_costs_only_its_own_call(start, edition):
+    def call_again():
+        for place, each in enumerate(calls):
+            if each.ended_s:
+                done.append(each)
+                calls[place] = site.call("threads", 3.5 if len(done) == 60 else 0.2)
+
+    site = start(edition)
+    calls, done = [site.call("threads", 0.2) for _ in range(50)], []
+    for step in range(300):
+        site.at(step / 20, call_again)
+    site.play()
+    assert len(failures(done)) == 1
+
+
 # -- edition 0.4 ----------------------------------------------------------------------------
 
 

@@ -42,6 +42,9 @@ class Jobs:
         controller.defer().reply(None)
         self.plain(span_s)
 
+    def forgets(self, controller):
+        self.done.append(controller.defer())
+
     def stop(self):
         self.server.stop(60)
 
@@ -91,6 +94,26 @@ def test_a_stop_sleeps_while_it_waits(world, jobs):
     threading.Thread(target=jobs.server.stop, args=[40]).start()
     world.advance(2)
     assert sum(world.wakeups_within(20).values()) <= 1  # the timer of the closed connection
+
+
+def test_a_stop_does_not_wait_a_second_time_for_a_handler_whose_caller_has_left(
+    world, jobs, caplog
+):
+    jobs.client.future("Jobs.plain", 60, timeout_s=1)
+    world.advance(2)
+    with world.takes(10 + 1, within_s=0.05):
+        jobs.server.stop(10)
+    assert caplog.messages[0].endswith("calls=1: 1 of Jobs.plain started")
+
+
+def test_a_deferred_one_way_call_expires_although_its_connection_has_closed(world, jobs):
+    jobs.client.oneway("Jobs.plain", 3, timeout_s=1)
+    jobs.client.oneway("Jobs.forgets", timeout_s=1)
+    jobs.client.close()
+    world.advance(4)
+    assert (len(jobs.done), counts_of(jobs.server)) == (2, (0, 1))
+    world.advance(3)
+    assert counts_of(jobs.server) == (0, 0)
 
 
 def test_a_drain_waits_for_all_work(world, jobs):

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import ceil, inf
+from operator import mul
 from statistics import median_low
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -34,8 +35,8 @@ URGENT = 0.5
 """A call that has waited for this share of its time-out need not wait for its caller's turn."""
 TERM_MAX = 8
 """A miss has its effect for as long as the overload has lasted, from one to so many time-outs."""
-RUN_WEIGHT = 1 / 32
-"""The weight of the newest run in a method's estimates."""
+RUNS_KEPT = 50
+"""A method's estimates come from so many runs."""
 RUNS_TO_PREDICT = 10
 """With fewer runs in its estimates, a call counts as missed only when it has ended."""
 OUTLIER = 4
@@ -54,33 +55,44 @@ STALE_PER_ARRIVAL = 8
 class RunTimes:
     """Estimates how long the runs of a method take, from the latest ones.
 
-    Attributes:
-        count: the runs, each by its weight.
+    The longest run is left out. One call that has hung would otherwise decide the estimates.
     """
 
-    __slots__ = ("_squares", "_sum_s", "_valid_until_s", "count")
+    __slots__ = ("_costly_s", "_mean_s", "_runs_s", "_valid_until_s")
 
     def __init__(self) -> None:
-        self.clear()
+        self._runs_s: deque[float] = deque(maxlen=RUNS_KEPT)
+        self._valid_until_s = -inf
+        self._mean_s: float | None = None  # Both are computed only once calls wait long.
+        self._costly_s = 0.0
+
+    @property
+    def count(self) -> int:
+        """How many runs it has."""
+        return len(self._runs_s)
 
     def clear(self) -> None:
         """Forget all runs."""
-        self.count = 0.0
-        self._sum_s = 0.0
-        self._squares = 0.0
         self._valid_until_s = -inf
 
     def add(self, run_s: float, timeout_s: float, now_s: float) -> None:
         """Count a run."""
-        kept = 1.0 - RUN_WEIGHT if now_s < self._valid_until_s else 0.0
-        self.count = self.count * kept + 1.0
-        self._sum_s = self._sum_s * kept + run_s
-        self._squares = self._squares * kept + run_s * run_s
+        if now_s >= self._valid_until_s:
+            self._runs_s.clear()
+        self._runs_s.append(run_s)
+        self._mean_s = None
         self._valid_until_s = now_s + RUNS_EXPIRE * timeout_s
 
     def mean_s(self, now_s: float) -> float:
         """Return the mean run, or 0 if it is unknown."""
-        return self._sum_s / self.count if now_s < self._valid_until_s else 0.0
+        if now_s >= self._valid_until_s:
+            return 0.0
+        if self._mean_s is None:
+            runs_s = sorted(self._runs_s)[:-1] or list(self._runs_s)
+            sum_s = sum(runs_s)
+            self._costly_s = sum(map(mul, runs_s, runs_s)) / sum_s if sum_s else 0.0
+            self._mean_s = sum_s / len(runs_s)
+        return self._mean_s
 
     def costly_s(self, now_s: float) -> float:
         """Return the run in which workers spend their time, or 0 if it is unknown.
@@ -88,7 +100,7 @@ class RunTimes:
         This mean weights each run by its length. If calls take either 1 ms or 2 s, it is 2 s: a
         long call that starts too late wastes far more than a short one could gain.
         """
-        return self._squares / self._sum_s if self.mean_s(now_s) else 0.0
+        return self._costly_s if self.mean_s(now_s) else 0.0
 
 
 class Misses:
@@ -294,8 +306,8 @@ class CallQueue(Generic[AnyJob]):
             return
         method.runs.add(run_s, timeout_s, now_s)
         is_late = is_missed or now_s > ticket.deadline_s
-        is_usual = run_s < OUTLIER * method.runs.mean_s(now_s)
-        if is_late and is_usual and ticket.has_waited_long(ticket.started_s):
+        has_waited = is_late and ticket.has_waited_long(ticket.started_s)
+        if has_waited and run_s < OUTLIER * method.runs.mean_s(now_s):
             self._add_miss(ticket, now_s)
 
     # -- early refusals -----------------------------------------------------------------
@@ -349,10 +361,11 @@ class CallQueue(Generic[AnyJob]):
         method = min(self._methods, key=lambda each: (each.running, each.used_s))
         in_turn = self.tickets[next(iter(next(iter(method.by_caller.values()))))]
         oldest = self.tickets[next(iter(method.waiting))]
-        # While all calls can finish in time, turns must not make the oldest one late.
+        # While all calls can start in time, turns must not make the oldest one late.
         is_urgent = now_s - oldest.arrived_s >= URGENT * oldest.timeout_s
         is_first_due = oldest.deadline_s < in_turn.deadline_s
-        if is_urgent and is_first_due and not self._misses.concern(oldest.timeout_s):
+        may_pass = is_urgent and is_first_due and not self._misses.concern(oldest.timeout_s)
+        if may_pass and self._backlog_s(now_s) < oldest.timeout_s:
             return oldest
         return in_turn
 
@@ -374,11 +387,12 @@ class CallQueue(Generic[AnyJob]):
         left_s = ticket.deadline_s - now_s
         if now_s + run_s >= self._last_deadline_s:  # no other call has a better chance
             return False
+        margin_s = MARGIN * ticket.timeout_s if self._misses.are_recent(now_s) else 0.0
+        if left_s >= run_s + margin_s or not self._has_excess(ticket, ticket.timeout_s, now_s):
+            return False
         if left_s < runs.mean_s(now_s):  # Only such a call shows that the overload goes on.
             self._add_miss(ticket, now_s)
-            return True
-        margin_s = MARGIN * ticket.timeout_s if self._misses.are_recent(now_s) else 0.0
-        return left_s < run_s + margin_s and self._has_excess(ticket, ticket.timeout_s, now_s)
+        return True
 
     def _has_excess(self, ticket: Ticket[AnyJob], within_s: float, now_s: float) -> bool:
         """Return True if a new call like this one would hardly finish within this time."""
@@ -559,7 +573,7 @@ class DeadlineLimiter(Limiter):
         recent = list(past)[len(older) :]
         lowest_s = min(each.latency_s for each in past)
         piled_up_s = max(SLOW * timeout_s, lowest_s + RISE * timeout_s)
-        if not older or min(window.latencies_s) < piled_up_s:
+        if len(older) < 2 or min(window.latencies_s) < piled_up_s:
             return
         late_s = LATE * timeout_s
         slope = (latency_s - older[-1].latency_s) / (now_s - older[-1].ended_s)
@@ -568,12 +582,12 @@ class DeadlineLimiter(Limiter):
         is_late_by_number = self.in_flight > best_rate * late_s and _is_steady(older[-1:] + recent)
         rate = _rate_of(past)
         has_misses = window.finished < len(window.latencies_s)
-        is_far_beyond = self.in_flight > FAR * best_rate * timeout_s
+        is_far_beyond = self.in_flight > FAR * timeout_s * max(_rate_of([each]) for each in past)
         is_clear = is_far_beyond or (has_misses and self.in_flight > rate * late_s)
         if is_late_by_trend and (is_late_by_number or is_clear):
             self._timeout_s = timeout_s
             self._refused_s = now_s
-            self._lower(rate * late_s, now_s)
+            self._lower(rate * (TARGET * timeout_s if is_clear else late_s), now_s)
 
     def _adjust(self, window: _Window, now_s: float) -> None:
         """Follow the rate of the method, or end a limit that is of no use."""

@@ -282,6 +282,18 @@ def test_a_stop_leaves_a_cancelled_handler_to_its_pool(site, blocked, grace, aio
     assert blocked.ended.is_set()
 
 
+def test_a_stop_does_not_spend_its_grace_on_a_handler_whose_caller_has_left(site, blocked):
+    pool = ThreadPoolExecutor(2)
+    site.serve(fixed(M=handler("unary_unary", blocked)), pool=pool)
+    call = site.begin()
+    assert blocked.begun.wait(WAIT_S)
+    call.cancel()
+    assert site.run(site.server.stop, 2 * WAIT_S).wait(WAIT_S / 2)
+    assert not blocked.ended.is_set()
+    blocked.may_end.set()
+    pool.shutdown()
+
+
 def test_an_async_handler_cleans_up_after_the_stop(site, blocked):
     async def clean_up_slowly(request, context):
         blocked.begun.set()
