@@ -156,6 +156,7 @@ nav:
       - Exact behaviour:
           - reference/server.md
           - reference/processes.md
+          - reference/overload.md
           - reference/handlers.md
           - reference/calls.md
           - reference/streams.md

@@ -1,4 +1,4 @@
-"""Measure coroutines and TLS beside grpcio, streams, overload, outliers, busy handlers.
+"""Measure coroutines and TLS beside grpcio, streams, outliers, busy handlers.
 
 Needs the extra `bench`. Servers are child processes of this program.
 """
@@ -41,7 +41,7 @@ from libevrpc import (
 
 MIB = 2**20
 MANY = 10_000
-WORKERS, WORK_S, DEADLINE_S = 4, 0.02, 0.25
+WORKERS = 4
 
 
 class Bench:
@@ -84,12 +84,11 @@ class Bench:
 # -- children ---------------------------------------------------------------------------
 
 
-def serve_libevrpc(cert: str = "", limit: str = "", workers: str = str(WORKERS)) -> None:
+def serve_libevrpc(cert: str = "", workers: str = str(WORKERS)) -> None:
     server = RpcServer(
         "127.0.0.1:0",
         workers=int(workers),
         tls_cert_file=cert,
-        concurrency_max=limit,
         calls_per_connection_max=MANY,
     )
     server.add_object(Bench())
@@ -279,22 +278,6 @@ def open_loop(
     return list(calls.values())
 
 
-def overload() -> None:
-    capacity = WORKERS / WORK_S
-    for limit in ("0", "auto"):
-        with (
-            child("libevrpc", "", limit) as (_, address),
-            RpcClient(address, timeout_s=DEADLINE_S, retries_max=0) as client,
-        ):
-            began_s, calls = time.monotonic(), open_loop(client, 3 * capacity, 10, WORK_S)
-            share = (
-                sum(not each.failed() for each in calls) / capacity / (time.monotonic() - began_s)
-            )
-        admitted = sorted(each.latency_s for each in calls if each.error_code() != 2004)
-        p99_ms = admitted[len(admitted) * 99 // 100] * 1000
-        print(f"concurrency_max = {limit}: goodput {share:.0%}, p99 of admitted {p99_ms:.0f} ms")
-
-
 def outliers() -> None:
     for balancer, code in (
         ("p2c", "INTERNAL"),
@@ -335,7 +318,7 @@ def isolation() -> None:
 
     for method, callers, seconds in (("echo", 1, (0.1, 0.0)), ("quick", 100, (0.0, 0.05))):
         with (
-            child("libevrpc", "", "", "100") as (_, address),
+            child("libevrpc", "", "100") as (_, address),
             RpcClient(address) as client,
             ThreadPoolExecutor(callers) as pool,
         ):
@@ -349,9 +332,7 @@ def isolation() -> None:
 
 
 def main() -> None:
-    parts = {
-        each.__name__: each for each in (coroutines, tls, streams, overload, outliers, isolation)
-    }
+    parts = {each.__name__: each for each in (coroutines, tls, streams, outliers, isolation)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", nargs="?", choices=parts, help="default: all, about three minutes")
     parser.add_argument("--child", nargs="+", help=argparse.SUPPRESS)

@@ -25,7 +25,9 @@ from libevrpc import RpcClient, RpcServer
 
 PLACES = 32
 """The workers of a server, or the size of the pool that its async handlers wait for."""
-SERVERS = {"0.4": "edition 0.4", "0.3": "no edition", "grpcio": "grpcio"}
+SERVERS = {"0.4": "edition 0.4", "0.3": "no edition", "auto": "`auto`", "grpcio": "grpcio"}
+"""`auto` is a server without an edition that has this `concurrency_max`."""
+COLOURS = {"0.4": "#2563eb", "0.3": "#ea580c", "grpcio": "#111827"}
 COUNTED_S = 10.0
 SLOWNESS = 3.0
 _PROCESSES = multiprocessing.get_context("spawn")
@@ -115,7 +117,10 @@ def _serve(server_name: str, handler: str, pipe: Connection) -> None:
     if server_name == "grpcio":
         asyncio.run(_serve_grpcio(handler, pipe))
         return
-    server = RpcServer("127.0.0.1:0", edition=server_name, workers=PLACES)
+    settings: Any = (
+        {"concurrency_max": "auto"} if server_name == "auto" else {"edition": server_name}
+    )
+    server = RpcServer("127.0.0.1:0", workers=PLACES, **settings)
     server.add_object(Shop())
     server.start()
     pipe.send(server.address)
@@ -142,7 +147,7 @@ async def _serve_grpcio(handler: str, pipe: Connection) -> None:
 def _caller(server_name: str, address: str, workload: Workload) -> Callable[[bytes], Any]:
     """Return a function that starts a call, and returns its future."""
     if server_name != "grpcio":
-        client = RpcClient(address, edition=server_name, timeout_s=workload.timeout_s)
+        client = RpcClient(address, timeout_s=workload.timeout_s)
         return partial(client.future, f"Shop.{workload.handler}")
     import grpc
 
@@ -205,8 +210,7 @@ def plot(loads: tuple[float, ...], shares: dict[str, list[float]]) -> str:
         parts.append(text(left + load * x_unit, bottom + 18, f"{load:.0%}"))
     parts.append(text(left, 20, "Calls that succeed, as a share of the capacity", "start"))
     parts.append(text(left + max(loads) * x_unit / 2, bottom + 38, "Load"))
-    colours = "#2563eb", "#ea580c", "#111827"
-    for place, (name, colour) in enumerate(zip(shares, colours, strict=True)):
+    for place, (name, colour) in enumerate(COLOURS.items()):
         points = zip((0.0, *loads), (0.0, *shares[name]), strict=True)
         path = " ".join(f"{left + x * x_unit:g},{bottom - y * y_unit:.1f}" for x, y in points)
         parts.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"/>')
@@ -221,7 +225,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--plot", type=Path, help="write the plot of `waits` to this SVG file")
     given = parser.parse_args()
-    print(f"| Handler | Load | {' | '.join(SERVERS.values())} |\n| --- |{' ---: |' * 4}")
+    print(f"| Handler | Load | {' | '.join(SERVERS.values())} |\n| --- |{' ---: |' * 5}")
     for name in given.only:
         workload = WORKLOADS[name]
         cells = [Cell(workload, load, each) for load in workload.loads for each in SERVERS]
