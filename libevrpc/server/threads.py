@@ -5,8 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.binding import Binding
@@ -44,7 +43,7 @@ _SPARE_DESCRIPTORS = 64
 _JOIN_S = 5.0
 """How long a stop waits for a thread that should end at once."""
 _JOIN_MIN_S = 1.0
-"""The same after a drain that has only waited for handlers whose calls have ended."""
+"""The least time that the workers get to end, and then the async handlers."""
 _OFFER_EVERY_S = 0.1
 """How often a stopping server offers its clients the calls that it may not finish."""
 _LEAVE_S = 1.0
@@ -181,14 +180,16 @@ class ServerThreads:
             began_s = monotonic_s()
             own_call = running_call()  # A handler that stops the server is not waited for.
             self._finish_calls(own_call, drain_s, hurry)
-            log_work = partial(self._log_work, own_call, drain_s, hurry)
-            if any(not call.ended for call in self._work_beside(own_call)):
-                log_work()
-                self._end_handlers(_JOIN_S, hurry)
-            else:  # The handlers that are left have known since before the stop that they may end.
-                self._end_handlers(max(_JOIN_MIN_S, began_s + _JOIN_S - monotonic_s()), hurry)
-                if self.leave_handlers is None:
-                    log_work()
+            in_flight = [call for call in self._work_beside(own_call) if not call.ended]
+            # A handler whose call had ended before has had the time of the drain to notice that.
+            waited_s = 0.0 if in_flight else monotonic_s() - began_s
+            self._end_handlers(_JOIN_S - waited_s, hurry)
+            left = self._work_beside(own_call) if self.leave_handlers is None else []
+            for call in left:
+                if not call.started_s:  # it must not start during the stop hooks, or after them
+                    call.owner.cancel_call(call)
+            if cut_off := {call for call in in_flight if call.cancelled}.union(left):
+                _log_cut_off(cut_off, drain_s, hurry.is_set())
             self._end_threads(hurry, after_calls)
         finally:
             process_settings.restore(self)
@@ -211,20 +212,15 @@ class ServerThreads:
         work = (call for thread in self.pool for call in thread.calls.unfinished.copy())
         return [call for call in work if call is not own_call]
 
-    def _log_work(
-        self, own_call: ServerCall | None, drain_s: float, hurry: InterruptibleEvent
-    ) -> None:
-        if left := self._work_beside(own_call):
-            _log_cut_off(left, drain_s, hurry.is_set())
-
     def _end_handlers(self, within_s: float, hurry: InterruptibleEvent) -> None:
         """Close the connections, which cancels their calls, and wait for the handlers."""
 
         def join_s() -> float:
-            return 0.0 if hurry.is_set() else within_s
+            return 0.0 if hurry.is_set() else max(_JOIN_MIN_S, until_s - monotonic_s())
 
         for thread in self.pool:
             thread.stop(_JOIN_S)
+        until_s = monotonic_s() + within_s
         running, _ = self._workers.snapshot()
         if self.leave_handlers is not None and running:
             self._workers.stop(0.0)
@@ -313,12 +309,15 @@ class ServerThreads:
         )
 
 
-def _log_cut_off(calls: list[ServerCall], drain_s: float, is_hurried: bool) -> None:
+def _kind_of(call: ServerCall) -> str:
+    state = "started" if call.started_s else "not started"
+    return f"of {call.entry.label} ({state}{', one-way' * call.request.oneway})"
+
+
+def _log_cut_off(calls: Collection[ServerCall], drain_s: float, is_hurried: bool) -> None:
     """Log the work that a stop gives up, by its methods."""
-    kinds = Counter(
-        f"{call.entry.label} {'started' if call.started_s else 'not started'}" for call in calls
-    )
-    named = ", ".join(f"{count} of {kind}" for kind, count in kinds.most_common(_KINDS_LOGGED))
+    kinds = Counter(map(_kind_of, calls))
+    named = ", ".join(f"{count} {kind}" for kind, count in kinds.most_common(_KINDS_LOGGED))
     when = "at once" if is_hurried else f"after drain_s = {drain_s:g}"
     # A program that asks for a stop without a drain expects failed calls. The loss of a one-way
     # call is still a warning, because no caller learns of it.

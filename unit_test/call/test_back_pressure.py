@@ -142,7 +142,7 @@ def test_a_waiting_call_holds_no_place_and_is_no_fault(world, site, method):
 def test_the_wait_for_a_reader_is_no_latency_for_a_limiter(world, site, monkeypatch):
     release, latencies_s = Limiter.release, []
 
-    def note_latency(self, admitted_s, now_s, measured):
+    def note_latency(self, admitted_s, now_s, measured, missed):
         latencies_s.extend([now_s - admitted_s] * measured)
         release(self, admitted_s, now_s, measured)
 

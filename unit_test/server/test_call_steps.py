@@ -63,15 +63,27 @@ def test_an_idle_table_frees_its_timer_and_memory_and_still_expires_calls(lone, 
 
 
 @pytest.mark.parametrize(
-    ("settings", "timers"),
-    [({}, 0), ({"concurrency_max": ("*=9",)}, 1), ({"interceptors": [lambda call: None]}, 1)],
+    ("settings", "expires"),
+    [
+        ({}, False),
+        ({"concurrency_max": ("*=9",)}, True),
+        ({"interceptors": [lambda call: None]}, True),
+    ],
 )
-def test_a_closed_connection_keeps_a_timer_only_for_calls_that_hold_more(world, settings, timers):
+def test_after_its_connection_a_one_way_call_expires_only_if_it_holds_more(
+    world, settings, expires
+):
     lone = LoneTable(world, **settings)
-    calls = [lone.admit(), lone.admit(oneway=True), lone.admit(oneway=True, streams=UNARY)]
+    calls = [
+        lone.admit(),
+        lone.admit(oneway=True, timeout_ms=1000),
+        lone.admit(oneway=True, streams=UNARY),
+    ]
     lone.table.on_closed("gone")
     assert [each.ended for each in calls] == [True, False, True]
-    assert (len(lone.timers), lone.answers) == (timers, [])
+    assert lone.answers == []
+    lone.fire_timer()
+    assert calls[1].ended == expires
 
 
 def test_a_cancel_silently_ends_all_calls_with_its_id(lone):

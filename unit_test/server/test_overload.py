@@ -193,7 +193,7 @@ def test_one_slow_run_costs_only_its_own_call(start, edition):
 
 
 @pytest.mark.parametrize("method", ["threads", "batches", "pool"])
-def test_the_excess_is_refused_early_and_never_runs(start, method):
+def test_the_excess_is_refused_early_and_never_runs(start, caplog, method):
     site = start("0.4", places=8)
     calls = site.offer(method, 24, (0, 30), 1)
     site.play()
@@ -206,6 +206,7 @@ def test_the_excess_is_refused_early_and_never_runs(start, method):
     assert not {each.number for each in refused} & set(site.shop.ran)
     assert site.shop.ran == sorted(site.shop.ran)
     assert site.server.statistics().unfinished == 0
+    assert 1 < caplog.text.count(f"overload: calls are dropped method=Shop.{method}") < 5
 
 
 def test_service_is_back_soon_after_a_peak(start):

@@ -103,7 +103,7 @@ def test_a_stop_does_not_wait_a_second_time_for_a_handler_whose_caller_has_left(
     world.advance(2)
     with world.takes(10 + 1, within_s=0.05):
         jobs.server.stop(10)
-    assert caplog.messages[0].endswith("calls=1: 1 of Jobs.plain started")
+    assert caplog.messages[0].endswith("calls=1: 1 of Jobs.plain (started)")
 
 
 def test_a_deferred_one_way_call_expires_although_its_connection_has_closed(world, jobs):
@@ -135,18 +135,29 @@ def test_a_handler_that_stops_its_server_waits_only_for_the_other_work(world, rp
         jobs.server.wait()
 
 
-def test_a_stop_logs_the_work_that_it_cuts_off(world, jobs, caplog):
-    jobs.client.future("Jobs.plain", 4, timeout_s=1)
+def test_a_stop_logs_exactly_the_work_that_it_cuts_off_and_starts_none_of_it_later(
+    world, jobs, caplog
+):
+    for _ in range(10):
+        jobs.client.oneway("Jobs.plain", 2)
+    jobs.client.oneway("Jobs.awaited", 30)
     world.settle()
-    for _ in range(3):
-        jobs.client.oneway("Jobs.batched", 0)
-    world.advance(1.5)
-    jobs.server.stop(2)
+    with world.takes(2 + 5 + 1, within_s=0.05):
+        jobs.server.stop(2)
+    world.advance(30)
     [record] = caplog.records
     assert record.levelname == "WARNING"
-    assert record.message.endswith(
-        "after drain_s = 2 calls=4: 3 of Jobs.batched not started, 1 of Jobs.plain started"
-    )
+    when, kinds = record.message.split(": ")
+    assert when.endswith("after drain_s = 2 calls=7")
+    assert kinds.startswith("5 of Jobs.plain (not started, one-way), ")
+    assert "1 of Jobs.awaited (started, one-way)" in kinds
+    assert len(jobs.done) == 5
+
+
+def test_a_one_way_call_that_expires_is_logged(world, jobs, caplog):
+    jobs.client.oneway("Jobs.awaited", 3, timeout_s=1)
+    world.advance(2)
+    assert "one-way calls were given up at their deadline method=Jobs.awaited" in caplog.text
 
 
 @pytest.mark.parametrize(("style", "level"), [("future", "INFO"), ("oneway", "WARNING")])
@@ -154,7 +165,7 @@ def test_a_stop_without_a_drain_warns_only_of_calls_that_no_caller_misses(
     world, jobs, caplog, style, level
 ):
     caplog.set_level(logging.INFO, "libevrpc.server.threads")
-    getattr(jobs.client, style)("Jobs.plain", 1)
+    getattr(jobs.client, style)("Jobs.plain", 9)
     world.settle()
     jobs.server.stop(0)
     assert [each.levelname for each in caplog.records if "cuts off" in each.message] == [level]

@@ -288,8 +288,7 @@ def _figures(server: center_pb2.ServerView) -> dict[str, float | None]:
         "in_flight": figures.in_flight if known else None,
         "qps": round(figures.qps, 1) if known else None,
         "connections": figures.connections if known else None,
-        "unfinished": figures.unfinished if figures.HasField("unfinished") else None,
-    }
+    } | ({"unfinished": figures.unfinished} if figures.HasField("unfinished") else {})
 
 
 def _show(status: center_pb2.StatusResponse, problems: list[str], estimated: set[str]) -> None:

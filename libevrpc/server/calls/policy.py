@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import logging
 import re
@@ -230,6 +231,8 @@ class CallPolicy:
             text = (
                 f"{limiter.owner or entry.label} is at its limit of {limiter.limit} calls at once"
             )
+        if limiter is entry.deadline_limiter:
+            return note_overload(entry)
         return RpcError.from_errno(Errno.LIMIT, text)
 
     def release(self, limiter: Limiter, call: ServerCall) -> None:
@@ -273,6 +276,15 @@ class CallPolicy:
         for name, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
             for pattern in rules.keys() - known:
                 log.warning("%s: %s is no service or method of this server", name, pattern)
+
+
+def note_overload(entry: MethodEntry) -> RpcError:
+    """Warn now and then that a method drops calls; return the error that refuses one."""
+    if count := entry.overload_warnings.due(monotonic_s()):
+        with contextlib.suppress(Exception):  # logging runs the program's filters
+            log.warning("overload: calls are dropped method=%s count=%d", entry.label, count)
+    text = f"{entry.label} is overloaded: waiting makes its calls miss their deadlines"
+    return RpcError.from_errno(Errno.LIMIT, text)
 
 
 def _mismatch_error(request: Request, entry: MethodEntry) -> RpcError:

@@ -39,7 +39,7 @@ from libevrpc.server.calls.index import CallIndex
 from libevrpc.server.calls.internal import Connection, check_internal
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.calls.overload import WATCHED, Ticket
-from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.calls.policy import CallPolicy, note_overload
 from libevrpc.server.calls.postponed import Postponed
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.executors import Executors, runs_inline
@@ -192,6 +192,9 @@ class CallHost:
             fault = _ends_in_fault(call, outcome, now_s)
             history.add_error(ending, entry, peer, reason, stages_s, fault=fault)
             call.cancel(reason)
+            if expired and call.request.oneway and (count := entry.warnings.due(now_s)):
+                text = "one-way calls were given up at their deadline method=%s count=%d"
+                log.warning(text, entry.label, count)
         elif isinstance(outcome, RpcError):
             call.failed = True
             fault = _ends_in_fault(call, outcome, now_s)
@@ -449,7 +452,7 @@ class CallTable(TableCore):
         """Start a call that may be made, unless its method has too many."""
         host = self.host
         limiter = entry.limiter  # read once: another thread may turn a `DeadlineLimiter` off
-        error = None if host.admits(request, entry, self) else _overloaded(entry)
+        error = None if host.admits(request, entry, self) else note_overload(entry)
         if error is None and limiter is not None:
             error = host.policy.acquire(limiter, entry, request)
         if error is not None:
@@ -624,10 +627,11 @@ class CallTable(TableCore):
 
     def skip(self, call: ServerCall) -> None:
         """See `CallOwner`. Unless it is refused, it stays in flight until its deadline."""
+        error = note_overload(call.entry)
         if self.host.stopping and call.request.engine.features.repeats_refusals:
             self.finish(call, Interruption.from_errno(Errno.STOPPING, STOPPING))  # as if recalled
         elif self.host.limits.refuses_excess:
-            self.finish(call, _overloaded(call.entry))
+            self.finish(call, error)
 
     def count_inline(self, call: ServerCall, took_s: float) -> None:
         """See `CallOwner`."""
@@ -830,11 +834,6 @@ def _outlives_deadline(call: ServerCall) -> bool:
 
 def _on_stream_end(call: ServerCall, _: object) -> None:
     call.owner.finish(call, Interruption.silent("cancelled by the caller"))
-
-
-def _overloaded(entry: MethodEntry) -> RpcError:
-    text = f"{entry.label} is overloaded: waiting makes its calls miss their deadlines"
-    return RpcError.from_errno(Errno.LIMIT, text)
 
 
 def _is_overdue(call: ServerCall, error: RpcError, now_s: float) -> bool:

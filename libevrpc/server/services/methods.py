@@ -57,7 +57,8 @@ class MethodEntry:
         times: processor and waiting time of some of its runs.
         latency: of all its calls.
         calls: how often it was called.
-        warnings: about an inline handler that is slow.
+        warnings: about an inline handler that is slow, and one-way calls that expire.
+        overload_warnings: about calls that overload drops.
 
     Raises:
         UsageError: an inline handler would have to wait.
@@ -84,6 +85,7 @@ class MethodEntry:
         "limiter",
         "method",
         "needs_admission_checks",
+        "overload_warnings",
         "queue",
         "service",
         "shape",
@@ -128,6 +130,7 @@ class MethodEntry:
         self.limiter: Limiter | None = None
         self.deadline_limiter: DeadlineLimiter | None = None
         self.queue = MethodQueue()
+        self.overload_warnings = Throttle()
         self.needs_admission_checks = True  # until `CallPolicy.update_shortcut` finds no rule
         self.internal = self.fast = self.admits_certificates = False
         self.times, self.latency, self.warnings = HandlerTimes(handler), Histogram(), Throttle()
