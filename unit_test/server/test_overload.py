@@ -1,11 +1,16 @@
 """Overload costs a server only the excess. Its capacity here is four calls a second."""
 
+import sys
+import threading
 from contextlib import ExitStack, closing
 from statistics import median
+from unittest import mock
 
 import pytest
 
 from libevrpc import Errno, StatusCode
+from libevrpc.server.calls.overload import CallQueue
+from libevrpc.server.executors.workers import WorkerPool
 from unit_test.server.loads import KINDS, Site, failures, successes_per_s
 
 pytestmark = [pytest.mark.virtual, pytest.mark.spread]
@@ -287,3 +292,21 @@ def test_the_limit_of_an_async_method_is_shown_and_can_be_turned_off(
     quick = site.offer("pool", 10, (site.now_s, site.now_s + 6), 0.1)
     site.play()
     assert (failures(quick), site.limit_of("pool")) == ([], None)
+
+
+@pytest.mark.parametrize(
+    ("is_overloaded", "is_contended", "pause_s"),
+    [(True, True, 0.16), (True, False, 0.02), (False, True, 0)],
+)
+def test_workers_pause_for_a_loop_that_computing_handlers_keep_behind(
+    world, monkeypatch, is_overloaded, is_contended, pause_s
+):
+    monkeypatch.setattr(CallQueue, "is_overloaded", lambda *_: is_overloaded)
+    # No thread computes in virtual time, so any lateness has to count as waiting for one.
+    monkeypatch.setattr(sys, "getswitchinterval", lambda: -0.001 if is_contended else 0.005)
+    pool, ran = WorkerPool(1, 10), threading.Event()
+    pool.note_turn(world.now_s - 1)
+    with world.takes(pause_s):
+        pool.submit([mock.Mock(run=ran.set, fast=True)])
+        ran.wait()
+    pool.stop()

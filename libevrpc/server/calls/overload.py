@@ -278,6 +278,10 @@ class CallQueue(Generic[AnyJob]):
             method.misses.clear()
         return True
 
+    def is_overloaded(self, now_s: float) -> bool:
+        """Return True if waiting has lately made calls miss their deadlines."""
+        return self._misses.are_recent(now_s)
+
     def note_idle(self) -> None:
         """Note that a worker has found no job, or a batch has room to spare."""
         self._misses.clear()
@@ -340,7 +344,7 @@ class CallQueue(Generic[AnyJob]):
     def _allowed_wait_s(self, ticket: Ticket[AnyJob], now_s: float) -> float:
         """Return how long a call may wait; infinity unless its method is overloaded."""
         misses = ticket.method.misses
-        is_overloaded = self._misses.are_recent(now_s) and misses.are_recent(now_s)
+        is_overloaded = self.is_overloaded(now_s) and misses.are_recent(now_s)
         if not (is_overloaded and misses.concern(ticket.timeout_s)):
             return inf
         run_s = max((each.runs.costly_s(now_s) for each in self._methods), default=0.0)
@@ -387,7 +391,7 @@ class CallQueue(Generic[AnyJob]):
         left_s = ticket.deadline_s - now_s
         if now_s + run_s >= self._last_deadline_s:  # no other call has a better chance
             return False
-        margin_s = MARGIN * ticket.timeout_s if self._misses.are_recent(now_s) else 0.0
+        margin_s = MARGIN * ticket.timeout_s if self.is_overloaded(now_s) else 0.0
         if left_s >= run_s + margin_s or not self._has_excess(ticket, ticket.timeout_s, now_s):
             return False
         if left_s < runs.mean_s(now_s):  # Only such a call shows that the overload goes on.

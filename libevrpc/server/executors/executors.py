@@ -96,6 +96,7 @@ class Executors:
 
     def has_room(self, entry: MethodEntry, request: Request) -> bool:
         """Return False if the call would have to wait for a worker, and too many do."""
+        self._workers.note_turn(self._loop.poller.now_s)
         if self._workers.has_room(len(self._for_workers) + len(self._batched)) or entry.is_async:
             return True
         return runs_inline(entry, request) or (entry.fast and self._loop.poller.takes_jobs)
@@ -136,6 +137,8 @@ class Executors:
 
     def withdraw(self, call: ServerCall) -> bool:
         """See `WorkerPool.withdraw`. Any thread."""
+        if self._loop.on_loop():
+            self._workers.note_turn(self._loop.poller.now_s)
         return self._workers.withdraw(call, call.missed_deadline)
 
     def admits(self, entry: MethodEntry, ticket: Ticket[Any]) -> bool:

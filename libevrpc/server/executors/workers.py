@@ -32,6 +32,10 @@ log = get_logger(__name__)
 HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()
 _PATIENCE_S = 0.2
 """How long a lone call waits for the worker of the call before, which only sends its reply."""
+_LONG_TURN_S = 0.03
+"""A loop whose turn has taken so long counts as behind, for `_BEHIND_S`."""
+_BEHIND_S = 0.15
+_PAUSE_S = 0.02
 LONE_S = 1.0
 """After so long without two calls at once, calls count as those of a lone caller."""
 
@@ -125,6 +129,7 @@ class WorkerPool:
         self._queued_s = -inf  # when the latest job came
         self._overlap_s = -inf  # when there last were two calls at once
         self._progressed = True  # a call was taken since the last `wake_if_stalled`
+        self._loop_is_behind_until_s = -inf
         self._stopping = False
         self.on_busy: Callable[[int], object] | None = None
 
@@ -160,6 +165,12 @@ class WorkerPool:
         # Every call asks this, so a server without batches skips the sum of `backlog`.
         waiting = self.backlog if self._side_queues else len(self._jobs)
         return waiting + announced < self._queue_max
+
+    def note_turn(self, began_s: float) -> None:
+        """Note that a loop is still admitting or ending calls in a turn that began at this instant."""
+        now_s = monotonic_s()
+        if now_s - began_s > _LONG_TURN_S and self._queue.is_overloaded(now_s):
+            self._loop_is_behind_until_s = now_s + _BEHIND_S
 
     def submit(self, jobs: Sequence[Job]) -> bool:
         """Queue `jobs`; return False once the pool has stopped."""
@@ -424,12 +435,26 @@ class WorkerPool:
                     wake = self._note_start(worker, ticket)
                 if wake is not None:
                     wake()
+                if now_s < self._loop_is_behind_until_s:
+                    self._pause_for_loop()
             finally:  # these jobs have left the queue, so no other worker would find them
                 if skipped:
                     drop_skipped(skipped)
                     skipped.clear()
                 if job is not None:
                     job.run()
+
+    def _pause_for_loop(self) -> None:
+        """Wait while a loop is behind, and the other threads keep the interpreter busy.
+
+        Threads that compute share the interpreter equally, which leaves a loop too little to refuse
+        or expire the excess. It would read requests seconds late, and take them for new ones.
+        """
+        while (began_s := monotonic_s()) < self._loop_is_behind_until_s:
+            threading.Event().wait(_PAUSE_S)
+            # Each thread that computes makes this one wake later, by about one switch interval.
+            if monotonic_s() - began_s < _PAUSE_S + sys.getswitchinterval():
+                return
 
     def _note_start(self, worker: object, ticket: Ticket[Job]) -> Callable[[], object] | None:
         """Give a worker its job; return what wakes another one for those that wait. Locked."""
