@@ -69,7 +69,7 @@ ADMISSION_EXEMPT = {
     "listed above": "_start_if_room() _limit_error() _equip() admit() update_shortcut()",
     "`admit` does the same": "find() name in_flight calls_max enter() start()",
     "`admit` skips only where no worker is waited for": "has_room() admits()",
-    "only while calls wait for a worker": "are_recent() refuses_excess queue is_async timeout_ms",
+    "only while calls wait for a worker": "until_s refuses_excess queue is_async timeout_ms",
     "only while the credentials are not settled": "check() admits_certificates now_s",
     "only with access rules": "identities() _callers_of() isdisjoint() service method",
     "only at the limit on calls": "_count_exempt()",
@@ -121,7 +121,7 @@ def test_a_step_that_may_be_skipped_gains_no_rule_unnoticed():
     reviewed = {
         "screen": 22,
         "_start_if_room": 11,
-        "admits": 9,
+        "admits": 7,
         "_limit_error": 15,
         "_equip": 12,
         "admit": 13,

@@ -374,7 +374,7 @@ class ServerCall(CallCore):
 
     def ticket(self) -> Ticket[Any]:
         """Return its place in a queue. Overload drops only a call that its client could repeat."""
-        may_be_dropped = self.returnable and not self.was_postponed
+        may_be_dropped = not (self.request.oneway or self.stream is not None or self.was_postponed)
         deadline_s = self.deadline_s if may_be_dropped else inf
         return Ticket(self, self.entry.queue, self.owner, self.arrived_s, deadline_s)
 

@@ -108,9 +108,12 @@ class Misses:
 
     A miss counts only for calls with about as much time as the missed one had, or less. So the
     short deadlines of one caller cost no other caller a call.
+
+    Attributes:
+        until_s: see `are_recent`; 0 without a miss.
     """
 
-    __slots__ = ("_first_s", "_timeout_s", "_until_s")
+    __slots__ = ("_first_s", "_timeout_s", "until_s")
 
     def __init__(self) -> None:
         self.clear()
@@ -119,18 +122,18 @@ class Misses:
         """Forget the misses, because no call waits any more."""
         self._timeout_s = 0.0
         self._first_s = 0.0
-        self._until_s = -inf
+        self.until_s = 0.0
 
     def add(self, timeout_s: float, now_s: float) -> None:
         """Count the miss of a call that had this time-out."""
         if timeout_s * SIMILAR < self._timeout_s:
-            if now_s < self._until_s:
+            if now_s < self.until_s:
                 return
             self.clear()
         if not self._timeout_s:
             self._first_s = now_s
         self._timeout_s = max(self._timeout_s, timeout_s)
-        self._until_s = now_s + min(max(now_s - self._first_s, timeout_s), TERM_MAX * timeout_s)
+        self.until_s = now_s + min(max(now_s - self._first_s, timeout_s), TERM_MAX * timeout_s)
 
     def concern(self, timeout_s: float) -> bool:
         """Return True if calls with this time-out have been missed."""
@@ -142,7 +145,7 @@ class Misses:
         Callers that each wait for their reply can keep a queue for ever, and still all be answered
         in time. One miss must not cost them calls from then on.
         """
-        return now_s < self._until_s
+        return now_s < self.until_s
 
 
 @dataclass(slots=True, eq=False)
@@ -221,9 +224,9 @@ class CallQueue(Generic[AnyJob]):
         """Let a job wait."""
         job = ticket.job
         method = ticket.method
-        if not method.waiting:  # a method saves no turns up while it has no calls
-            method.used_s = max(method.used_s, self._used_s)
         if self._takes_turns:
+            if not method.waiting and method.used_s < self._used_s:  # it saves no turns up
+                method.used_s = self._used_s
             if (of_caller := method.by_caller.get(ticket.caller)) is None:
                 method.by_caller[ticket.caller] = OrderedDict({job: None})
             else:
@@ -250,7 +253,10 @@ class CallQueue(Generic[AnyJob]):
     def take(self, now_s: float, skipped: list[AnyJob]) -> Ticket[AnyJob] | None:
         """Start the next job that has enough time left; add those before it to `skipped`."""
         while self.tickets:
-            ticket = self._next_in_turn(now_s) if self._takes_turns else self._oldest()
+            if self._takes_turns and len(self.tickets) > 1:
+                ticket = self._next_in_turn(now_s)
+            else:
+                ticket = next(iter(self.tickets.values()))
             if self.start(ticket, now_s):
                 return ticket
             skipped.append(ticket.job)
@@ -274,7 +280,7 @@ class CallQueue(Generic[AnyJob]):
         if self._takes_turns:
             method.by_caller.move_to_end(ticket.caller)
         self._remove(ticket)
-        if not method.waiting:
+        if not method.waiting and method.misses.until_s:
             method.misses.clear()
         return True
 
@@ -284,15 +290,19 @@ class CallQueue(Generic[AnyJob]):
 
     def note_idle(self) -> None:
         """Note that a worker has found no job, or a batch has room to spare."""
-        self._misses.clear()
+        if self._misses.until_s:
+            self._misses.clear()
         self._last_deadline_s = -inf
 
     def note_return(self, ticket: Ticket[AnyJob], now_s: float, is_missed: bool) -> None:
         """Note that the run of a started job is over; see `remove`."""
         method = ticket.method
         method.running -= 1
+        if not self.tickets:  # Only the runs beside a queue matter, and most runs have none.
+            self._probe = None
+            return
         run_s = now_s - ticket.started_s
-        if self._takes_turns and self.tickets:
+        if self._takes_turns:
             # A method owes no turns for the time in which no other one has waited.
             others = (next(iter(each.waiting)) for each in self._methods if each is not method)
             others_since_s = min((self.tickets[job].arrived_s for job in others), default=now_s)
@@ -352,16 +362,11 @@ class CallQueue(Generic[AnyJob]):
 
     # -- inside -------------------------------------------------------------------------
 
-    def _oldest(self) -> Ticket[AnyJob]:
-        return next(iter(self.tickets.values()))
-
     def _next_in_turn(self, now_s: float) -> Ticket[AnyJob]:
         """Choose the method with the fewest workers, and of its callers the one whose turn it is.
 
         Turns by the number of calls would let a quick method start no more calls than a slow one.
         """
-        if len(self.tickets) == 1:
-            return self._oldest()
         method = min(self._methods, key=lambda each: (each.running, each.used_s))
         in_turn = self.tickets[next(iter(next(iter(method.by_caller.values()))))]
         oldest = self.tickets[next(iter(method.waiting))]

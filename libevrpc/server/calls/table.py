@@ -149,7 +149,7 @@ class CallHost:
     def admits(self, request: Request, entry: MethodEntry, caller: object) -> bool:
         """Return False if a call would wait too long under overload; see `CallQueue.admits`."""
         now_s = self.loop.poller.now_s
-        if not (entry.queue.misses.are_recent(now_s) and self.limits.refuses_excess):
+        if not self.limits.refuses_excess:
             return True
         if (
             entry.is_async
@@ -452,8 +452,11 @@ class CallTable(TableCore):
         """Start a call that may be made, unless its method has too many."""
         host = self.host
         limiter = entry.limiter  # read once: another thread may turn a `DeadlineLimiter` off
-        error = None if host.admits(request, entry, self) else note_overload(entry)
-        if error is None and limiter is not None:
+        error = None
+        may_be_excess = self.poller.now_s < entry.queue.misses.until_s
+        if may_be_excess and not host.admits(request, entry, self):
+            error = note_overload(entry)
+        elif limiter is not None:
             error = host.policy.acquire(limiter, entry, request)
         if error is not None:
             self.refuse(request, error)

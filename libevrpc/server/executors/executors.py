@@ -96,7 +96,8 @@ class Executors:
 
     def has_room(self, entry: MethodEntry, request: Request) -> bool:
         """Return False if the call would have to wait for a worker, and too many do."""
-        self._workers.note_turn(self._loop.poller.now_s)
+        if self._for_workers:
+            self._workers.note_turn(self._loop.poller.now_s)
         if self._workers.has_room(len(self._for_workers) + len(self._batched)) or entry.is_async:
             return True
         return runs_inline(entry, request) or (entry.fast and self._loop.poller.takes_jobs)
@@ -143,6 +144,7 @@ class Executors:
 
     def admits(self, entry: MethodEntry, ticket: Ticket[Any]) -> bool:
         """See `WorkerPool.admits`. The method is not async."""
+        self._workers.note_turn(ticket.arrived_s)
         return (entry.batcher or self._workers).admits(ticket)
 
     def uncork_after_calls(self, transport: Transport) -> None:

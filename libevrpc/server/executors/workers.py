@@ -167,7 +167,7 @@ class WorkerPool:
         return waiting + announced < self._queue_max
 
     def note_turn(self, began_s: float) -> None:
-        """Note that a loop is still admitting or ending calls in a turn that began at this instant."""
+        """Note that a loop still admits or ends calls in a turn that began at this instant."""
         now_s = monotonic_s()
         if now_s - began_s > _LONG_TURN_S and self._queue.is_overloaded(now_s):
             self._loop_is_behind_until_s = now_s + _BEHIND_S
@@ -428,7 +428,8 @@ class WorkerPool:
             try:
                 with self._lock:
                     now_s = monotonic_s()
-                    self._note_return(worker, now_s)
+                    if worker in self._started:
+                        self._note_return(worker, now_s)
                     if (ticket := self._queue.take(now_s, skipped)) is None:
                         return
                     job = ticket.job
@@ -469,9 +470,8 @@ class WorkerPool:
         return None if self._is_lone() else self._next_wakeup()
 
     def _note_return(self, worker: object, now_s: float) -> None:
-        """Note that a worker is done with its job, if it has had one. Locked."""
-        if (ticket := self._started.pop(worker, None)) is None:
-            return
+        """Note that a worker is done with its job. Locked."""
+        ticket = self._started.pop(worker)
         job = ticket.job
         self._queue.note_return(ticket, now_s, isinstance(job, ServerCall) and job.missed_deadline)
         if worker not in self._running_fast:
