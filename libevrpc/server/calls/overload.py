@@ -615,8 +615,9 @@ class DeadlineLimiter(Limiter):
             self._reset()
         elif is_slow:
             self._lower(min(self.limit, max(rate * TARGET * timeout_s, self.limit / 2)), now_s)
-        else:
-            self.limit = max(self.limit, ceil(rate * LATE * timeout_s))
+        else:  # One window can overstate the rate, so the limit rises only half of the way.
+            rate = min(rate, self.limit / latency_s)
+            self.limit = max(self.limit, ceil((self.limit + rate * LATE * timeout_s) / 2))
 
     def _lower(self, limit: float, now_s: float) -> None:
         """Set the limit, and measure only the calls that it admits."""
