@@ -77,6 +77,14 @@ def test_an_overloaded_method_keeps_its_throughput_and_a_short_queue(timeout_s, 
     assert median(latencies_s) < 2
 
 
+def test_a_call_long_before_the_overload_does_not_mislead_the_first_trial():
+    method = Method(AutoLimiter(), 32, 5)
+    method.limiter.acquire()
+    method.limiter.release(-3.001, -3, measured=True)
+    calls = method.play(lambda _, rng: rng.uniform(0.75, 1.25), lambda _: 96, 20)
+    assert max(latency_s for _, latency_s in calls if latency_s) < 3
+
+
 def test_a_first_limit_under_which_all_calls_expire_is_lowered():
     calls = served(lambda _: 0.2, lambda _: 30, 60, places=2, timeout_s=2)
     assert share_served(calls, 0, 3) < 0.4

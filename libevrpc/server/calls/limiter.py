@@ -87,6 +87,11 @@ class _Measurement(NamedTuple):
     most_latency_s: float
     are_missed: bool
 
+    @property
+    def is_changing(self) -> bool:
+        """True if the window has no steady state, as when it began before the load did."""
+        return self.most_latency_s > self.least_latency_s * (1.0 + ALPHA)
+
 
 @dataclass(slots=True)
 class _Window:
@@ -213,12 +218,11 @@ class AutoLimiter(Limiter):
         is_slower = found.rate < _SLOWER * self._peak_rate
         # A method that has had no trial lately may have become slower without any overload.
         may_be_healthy = is_slower and self._remeasure_at_s == -inf
-        is_changing = found.most_latency_s > found.least_latency_s * (1.0 + ALPHA)
-        self._measures_again = is_changing and not self._measures_again
+        self._measures_again = found.is_changing and not self._measures_again
+        if self._measures_again:  # a trial cannot be compared with a window in which much changed
+            return
         if (has_room or may_be_healthy) and not found.are_missed:
             self._try(_Trial.DOUBLED, found, self.limit * 2)
-        elif self._measures_again:  # a trial cannot be compared with a window in which much changed
-            return
         elif is_slower or found.are_missed:
             self._try(_Trial.HALVED, found, self.limit / 2)
         elif now_s >= self._remeasure_at_s:
