@@ -179,8 +179,20 @@ def test_estimates_expire_and_weight_runs_by_their_length():
 def test_one_long_run_does_not_decide_the_estimates():
     runs = RunTimes()
     for run_s in (0.5, 9, 0.5):
-        runs.add(run_s, 10, 0)
-    assert (runs.mean_s(0), runs.costly_s(0)) == (0.5, 0.5)
+        runs.add(run_s, 10, 0, gap_s=run_s / 2)
+    assert (runs.mean_s(0), runs.costly_s(0), runs.gap_s(0), runs.gap_s(40)) == (0.5, 0.5, 0.25, 0)
+
+
+@pytest.mark.parametrize(("waits_since_s", "gap_s"), [(0, 3), (3.5, 0.5)])
+def test_a_gap_between_two_runs_counts_only_while_calls_of_the_method_wait(waits_since_s, gap_s):
+    queue = Queue()
+    queue.method.returned_s = 1
+    queue.put("running", 0)
+    running = queue.next(0)
+    queue.put("waiting", waits_since_s)
+    queue.method.runs.add(1, 10, 0, gap_s=100)
+    queue.note_return(running, 4, is_missed=False)
+    assert queue.method.runs.gap_s(4) == gap_s
 
 
 def test_a_miss_has_its_effect_for_as_long_as_the_overload_has_lasted():
@@ -223,6 +235,14 @@ def test_after_a_miss_a_queue_admits_a_short_wait_or_its_reserve(run_s, starts_t
     assert admitted(queue, 0) == count
     assert admitted(queue, 0, timeout_s=20) == 100
     assert admitted(queue, 10) == 100
+
+
+def test_a_queue_that_moves_slowly_admits_fewer_calls():
+    queue = Queue()
+    for _ in range(2):
+        queue.method.runs.add(0.01, 10, 0, gap_s=0.2)
+    queue.overload(0)
+    assert admitted(queue, 0) == 8
 
 
 def test_a_full_queue_admits_the_first_calls_of_another_caller():

@@ -68,6 +68,14 @@ def test_a_few_long_calls_among_quick_ones_are_no_overload():
     assert share_served(calls, 15) > 0.99
 
 
+def test_calls_that_hang_at_a_dead_shard_cost_the_quick_ones_nothing():
+    method = Method(AutoLimiter(), 5000, 1)
+    calls = method.play(
+        lambda at_s, rng: 9 if at_s > 20 and rng.random() < 0.7 else 0.1, lambda _: 100, 60
+    )
+    assert share_served(calls, 30) > 0.27
+
+
 @pytest.mark.parametrize("timeout_s", [2.5, 60])
 @pytest.mark.parametrize("calm_s", [0, 40])
 def test_an_overloaded_method_keeps_its_throughput_and_a_short_queue(timeout_s, calm_s):

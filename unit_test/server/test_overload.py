@@ -9,7 +9,8 @@ from unittest import mock
 import pytest
 
 from libevrpc import Errno, StatusCode
-from libevrpc.server.calls.overload import CallQueue
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.overload import CallQueue, MethodQueue, Ticket
 from libevrpc.server.executors.workers import WorkerPool
 from unit_test.server.loads import KINDS, Site, failures, successes_per_s
 
@@ -37,7 +38,7 @@ def errnos_of(calls):
 
 @pytest.mark.parametrize("load", [1.5, 3])
 @pytest.mark.parametrize("method", QUEUED)
-def test_the_workers_spend_their_time_on_calls_that_succeed(start, method, load):
+def test_the_workers_spend_their_time_on_calls_that_succeed(start, caplog, method, load):
     site = start()
     calls = site.offer(method, 4 * load, (0, 40), site.varied(1) if method == "threads" else 1)
     site.play()
@@ -47,6 +48,27 @@ def test_the_workers_spend_their_time_on_calls_that_succeed(start, method, load)
     assert [round(each.took_s, 1) for each in failures(calls)] == [5] * len(failures(calls))
     counts = site.server.statistics()
     assert (counts.expired, counts.refused, counts.unfinished) == (len(failures(calls)), 0, 0)
+    assert f"overload: calls are dropped method=Shop.{method}" in caplog.text
+
+
+@in_editions
+@pytest.mark.parametrize("holder", ["threads", "other"])
+def test_the_workers_that_long_calls_leave_over_keep_their_throughput(start, edition, holder):
+    site = start(edition, places=8)
+    for _ in range(6):
+        site.call(holder, 50, timeout_s=600)
+    calls = site.offer("threads", 3, (0.1, 48), site.varied(1))
+    site.play()
+    assert successes_per_s(calls, 22, 48) > 0.9 * 2
+
+
+@pytest.mark.parametrize("method", ["threads", "pool"])
+def test_the_longest_time_that_the_server_allows_counts_as_the_time_out(start, method):
+    site = start("0.4", places=8, call_timeout_max_s=5)
+    calls = site.offer(method, 24, (0, 25), 1, timeout_s=60)
+    site.play()
+    assert successes_per_s(calls, 14, 25) > 0.9 * 8
+    assert site.server.statistics().refused > 150
 
 
 @in_editions
@@ -295,18 +317,28 @@ def test_the_limit_of_an_async_method_is_shown_and_can_be_turned_off(
 
 
 @pytest.mark.parametrize(
-    ("is_overloaded", "is_contended", "pause_s"),
-    [(True, True, 0.16), (True, False, 0.02), (False, True, 0)],
+    ("is_overloaded", "is_contended", "cpu_s", "pause_s"),
+    [
+        (True, True, 1, 0.16),
+        (True, True, 0.01, 0.06),  # No other call of the method ends, so none computes.
+        (True, True, 0.001, 0),  # Some other thread computes.
+        (True, False, 1, 0.02),
+        (False, True, 1, 0),
+    ],
 )
 def test_workers_pause_for_a_loop_that_computing_handlers_keep_behind(
-    world, monkeypatch, is_overloaded, is_contended, pause_s
+    world, monkeypatch, is_overloaded, is_contended, cpu_s, pause_s
 ):
     monkeypatch.setattr(CallQueue, "is_overloaded", lambda *_: is_overloaded)
     # No thread computes in virtual time, so any lateness has to count as waiting for one.
     monkeypatch.setattr(sys, "getswitchinterval", lambda: -0.001 if is_contended else 0.005)
     pool, ran = WorkerPool(1, 10), threading.Event()
+    call = mock.Mock(ServerCall, run=ran.set, fast=True, entry=mock.Mock())
+    call.entry.times.cpu_s = cpu_s
+    call.entry.queue = MethodQueue(returned_s=world.now_s - 0.006)
+    call.ticket.return_value = Ticket(call, call.entry.queue)
     pool.note_turn(world.now_s - 1)
     with world.takes(pause_s):
-        pool.submit([mock.Mock(run=ran.set, fast=True)])
+        pool.submit([call])
         ran.wait()
     pool.stop()

@@ -78,7 +78,7 @@ class _Measurement(NamedTuple):
 
     Attributes:
         rate: of the calls that were not missed.
-        are_missed: most calls have missed their deadlines, so their real latency is unknown.
+        are_missed: see `_Window`. The real latency is unknown then.
     """
 
     limit: int
@@ -103,6 +103,18 @@ class _Window:
     calls: int = 0
     sum_s: float = 0.0
     missed: int = 0
+    missed_sum_s: float = 0.0
+    succeeded_sum_s: float = 0.0
+
+    @property
+    def are_missed(self) -> bool:
+        """True if most calls have missed their deadlines, and the others were nearly as slow.
+
+        Quick calls beside those that hang, as at a dead shard, show that calls do not have to wait.
+        """
+        succeeded = self.ended - self.missed
+        is_most = self.missed > succeeded
+        return is_most and 2.0 * self.succeeded_sum_s * self.missed >= self.missed_sum_s * succeeded
 
 
 class AutoLimiter(Limiter):
@@ -149,7 +161,11 @@ class AutoLimiter(Limiter):
             return
         window = self._window = self._window or _Window(now_s)
         window.ended += 1
-        window.missed += missed
+        if missed:
+            window.missed += 1
+            window.missed_sum_s += now_s - admitted_s
+        else:
+            window.succeeded_sum_s += now_s - admitted_s
         window.in_flight_sum += self.in_flight + 1
         if not is_current:
             return
@@ -166,9 +182,7 @@ class AutoLimiter(Limiter):
         by_little_s = window.in_flight_sum / window.ended**2 * span_s
         latencies_s = mean_s, max(mean_s, by_little_s)
         limit = self.limit
-        self._adjust(
-            _Measurement(limit, rate, *latencies_s, 2 * window.missed > window.ended), now_s
-        )
+        self._adjust(_Measurement(limit, rate, *latencies_s, window.are_missed), now_s)
         if self.limit != limit:
             self._changed_s = now_s
         if self.has_refused:
@@ -235,7 +249,6 @@ class AutoLimiter(Limiter):
     def _try(self, trial: _Trial, before: _Measurement, limit: float) -> None:
         self._trial = trial
         self._is_filling = trial is _Trial.DOUBLED
-        self._measures_again = False
         self._before = before
         self.limit = ceil(limit)
 

@@ -53,18 +53,20 @@ STALE_PER_ARRIVAL = 8
 
 
 class RunTimes:
-    """Estimates how long the runs of a method take, from the latest ones.
+    """Estimates how long the runs of a method take and how often one ends, from the latest ones.
 
-    The longest run is left out. One call that has hung would otherwise decide the estimates.
+    The longest run and the longest gap are left out. One hang would otherwise decide the estimates.
     """
 
-    __slots__ = ("_costly_s", "_mean_s", "_runs_s", "_valid_until_s")
+    __slots__ = ("_costly_s", "_gap_s", "_gaps_s", "_mean_s", "_runs_s", "_valid_until_s")
 
     def __init__(self) -> None:
         self._runs_s: deque[float] = deque(maxlen=RUNS_KEPT)
+        self._gaps_s: deque[float] = deque(maxlen=RUNS_KEPT)
         self._valid_until_s = -inf
-        self._mean_s: float | None = None  # Both are computed only once calls wait long.
+        self._mean_s: float | None = None  # All three are computed only once calls wait long.
         self._costly_s = 0.0
+        self._gap_s = 0.0
 
     @property
     def count(self) -> int:
@@ -75,11 +77,17 @@ class RunTimes:
         """Forget all runs."""
         self._valid_until_s = -inf
 
-    def add(self, run_s: float, timeout_s: float, now_s: float) -> None:
-        """Count a run."""
+    def add(self, run_s: float, timeout_s: float, now_s: float, gap_s: float = 0.0) -> None:
+        """Count a run.
+
+        Args:
+            gap_s: for how long calls of the method have waited since the run before has ended.
+        """
         if now_s >= self._valid_until_s:
             self._runs_s.clear()
+            self._gaps_s.clear()
         self._runs_s.append(run_s)
+        self._gaps_s.append(gap_s)
         self._mean_s = None
         self._valid_until_s = now_s + RUNS_EXPIRE * timeout_s
 
@@ -91,6 +99,7 @@ class RunTimes:
             runs_s = sorted(self._runs_s)[:-1] or list(self._runs_s)
             sum_s = sum(runs_s)
             self._costly_s = sum(map(mul, runs_s, runs_s)) / sum_s if sum_s else 0.0
+            self._gap_s = (sum(self._gaps_s) - max(self._gaps_s)) / len(runs_s)
             self._mean_s = sum_s / len(runs_s)
         return self._mean_s
 
@@ -101,6 +110,14 @@ class RunTimes:
         long call that starts too late wastes far more than a short one could gain.
         """
         return self._costly_s if self.mean_s(now_s) else 0.0
+
+    def gap_s(self, now_s: float) -> float:
+        """Return the mean time in which a waiting call moves up by one, or 0 if it is unknown.
+
+        It exceeds the mean run divided by the places if other work holds some of these, or if
+        batches are not full.
+        """
+        return self._gap_s if self.mean_s(now_s) else 0.0
 
 
 class Misses:
@@ -158,6 +175,7 @@ class MethodQueue:
         by_caller: the same by their callers, in the order of their turns.
         running: its jobs that have a worker.
         used_s: the time that its jobs have had workers, on the scale of all methods.
+        returned_s: when its latest run beside a queue has ended.
     """
 
     runs: RunTimes = field(default_factory=RunTimes)
@@ -166,6 +184,7 @@ class MethodQueue:
     by_caller: OrderedDict[object, OrderedDict[Any, None]] = field(default_factory=OrderedDict)
     running: int = 0
     used_s: float = 0.0
+    returned_s: float = -inf
 
 
 @dataclass(slots=True, eq=False)
@@ -302,10 +321,13 @@ class CallQueue(Generic[AnyJob]):
             self._probe = None
             return
         run_s = now_s - ticket.started_s
+        oldest_s = self._oldest(method).arrived_s if method.waiting else now_s
+        gap_s = now_s - max(oldest_s, method.returned_s)
+        method.returned_s = now_s
         if self._takes_turns:
             # A method owes no turns for the time in which no other one has waited.
-            others = (next(iter(each.waiting)) for each in self._methods if each is not method)
-            others_since_s = min((self.tickets[job].arrived_s for job in others), default=now_s)
+            others = (self._oldest(each) for each in self._methods if each is not method)
+            others_since_s = min((each.arrived_s for each in others), default=now_s)
             method.used_s += min(run_s, now_s - others_since_s)
         timeout_s = ticket.timeout_s
         if ticket is self._probe:
@@ -318,7 +340,7 @@ class CallQueue(Generic[AnyJob]):
         # nothing either: after a dependency has hung, the calls that follow may be quick.
         if not run_s < timeout_s < inf:
             return
-        method.runs.add(run_s, timeout_s, now_s)
+        method.runs.add(run_s, timeout_s, now_s, gap_s)
         is_late = is_missed or now_s > ticket.deadline_s
         has_waited = is_late and ticket.has_waited_long(ticket.started_s)
         if has_waited and run_s < OUTLIER * method.runs.mean_s(now_s):
@@ -334,7 +356,7 @@ class CallQueue(Generic[AnyJob]):
         """
         stale: list[AnyJob] = []
         while method.waiting and len(stale) < STALE_PER_ARRIVAL:
-            ticket = self.tickets[next(iter(method.waiting))]
+            ticket = self._oldest(method)
             if now_s - ticket.arrived_s <= 2.0 * self._allowed_wait_s(ticket, now_s):
                 break
             stale.append(ticket.job)
@@ -348,7 +370,7 @@ class CallQueue(Generic[AnyJob]):
         if self._takes_turns:
             turns = len(method.by_caller.get(ticket.caller, ())) + 1
             ahead = min(ahead, turns * len(method.by_caller))
-        wait_s = ahead * method.runs.mean_s(now_s) / self._places
+        wait_s = ahead * max(method.runs.mean_s(now_s) / self._places, method.runs.gap_s(now_s))
         return ahead <= self._reserve or wait_s <= self._allowed_wait_s(ticket, now_s)
 
     def _allowed_wait_s(self, ticket: Ticket[AnyJob], now_s: float) -> float:
@@ -362,6 +384,9 @@ class CallQueue(Generic[AnyJob]):
 
     # -- inside -------------------------------------------------------------------------
 
+    def _oldest(self, method: MethodQueue) -> Ticket[AnyJob]:
+        return self.tickets[next(iter(method.waiting))]
+
     def _next_in_turn(self, now_s: float) -> Ticket[AnyJob]:
         """Choose the method with the fewest workers, and of its callers the one whose turn it is.
 
@@ -369,12 +394,12 @@ class CallQueue(Generic[AnyJob]):
         """
         method = min(self._methods, key=lambda each: (each.running, each.used_s))
         in_turn = self.tickets[next(iter(next(iter(method.by_caller.values()))))]
-        oldest = self.tickets[next(iter(method.waiting))]
+        oldest = self._oldest(method)
         # While all calls can start in time, turns must not make the oldest one late.
         is_urgent = now_s - oldest.arrived_s >= URGENT * oldest.timeout_s
         is_first_due = oldest.deadline_s < in_turn.deadline_s
         may_pass = is_urgent and is_first_due and not self._misses.concern(oldest.timeout_s)
-        if may_pass and self._backlog_s(now_s) < oldest.timeout_s:
+        if may_pass and self._backlog_s(method, now_s) < oldest.timeout_s:
             return oldest
         return in_turn
 
@@ -387,7 +412,7 @@ class CallQueue(Generic[AnyJob]):
         runs = ticket.method.runs
         if runs.count < RUNS_TO_PREDICT or now_s + runs.mean_s(now_s) < ticket.deadline_s:
             return False
-        return self._backlog_s(now_s) > ticket.timeout_s
+        return self._backlog_s(ticket.method, now_s) > ticket.timeout_s
 
     def _is_too_late(self, ticket: Ticket[AnyJob], now_s: float) -> bool:
         """Return True if a call has too little time left, and others can use its worker."""
@@ -405,13 +430,13 @@ class CallQueue(Generic[AnyJob]):
 
     def _has_excess(self, ticket: Ticket[AnyJob], within_s: float, now_s: float) -> bool:
         """Return True if a new call like this one would hardly finish within this time."""
-        needed_s = self._backlog_s(now_s) + ticket.method.runs.costly_s(now_s)
+        needed_s = self._backlog_s(ticket.method, now_s) + ticket.method.runs.costly_s(now_s)
         return needed_s > (1.0 - MARGIN / 2) * within_s
 
-    def _backlog_s(self, now_s: float) -> float:
-        """Estimate how long the waiting jobs will keep all places busy."""
+    def _backlog_s(self, method: MethodQueue, now_s: float) -> float:
+        """Estimate how long a new call of a method would wait."""
         work_s = sum(len(each.waiting) * each.runs.mean_s(now_s) for each in self._methods)
-        return work_s / self._places
+        return max(work_s / self._places, len(method.waiting) * method.runs.gap_s(now_s))
 
     def _add_miss(self, ticket: Ticket[AnyJob], now_s: float) -> None:
         self._misses.add(ticket.timeout_s, now_s)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import contextvars
 import logging
 import re
@@ -77,6 +76,7 @@ class CallPolicy:
         self.lock = threading.Lock()
         self.gate: Callable[[MethodEntry, Callable[[str], None]], RpcError | None] | None = None
         self.callbacks = SerialThread("libevrpc-callbacks", linger_s=0.2)
+        self._timeout_max_s = settings.call_timeout_max_s or inf
         self._limits_async = Rule.LIMITS_ASYNC_HANDLERS.holds(settings.edition)
         self._allow = read_rules("allow", settings.allow, "Stock.count=billing shop")
         self._limits = read_rules("concurrency_max", settings.concurrency_max, "Stock.count=8")
@@ -220,19 +220,23 @@ class CallPolicy:
             return _mismatch_error(request, entry)
         return None if self.gate is None else self.gate(entry, close)
 
+    def patience_s(self, request: Request) -> float:
+        """Return the time-out that a request will get, or infinity if overload never refuses it."""
+        if request.oneway or request.streams is not None:
+            return inf
+        timeout_s = request.timeout_ms / 1000.0
+        return timeout_s if 0.0 < timeout_s < self._timeout_max_s else self._timeout_max_s
+
     def acquire(self, limiter: Limiter, entry: MethodEntry, request: Request) -> RpcError | None:
         """Take a place in a method's limiter; return the error if there is none."""
-        timeout_s = request.timeout_ms / 1000.0
-        if request.oneway or timeout_s <= 0.0:  # no caller would learn that it is late
-            timeout_s = inf
         with self.lock:
-            if limiter.acquire(timeout_s, monotonic_s()):
+            if limiter.acquire(self.patience_s(request), monotonic_s()):
                 return None
             text = (
                 f"{limiter.owner or entry.label} is at its limit of {limiter.limit} calls at once"
             )
         if limiter is entry.deadline_limiter:
-            return note_overload(entry)
+            return entry.note_overload()
         return RpcError.from_errno(Errno.LIMIT, text)
 
     def release(self, limiter: Limiter, call: ServerCall) -> None:
@@ -276,15 +280,6 @@ class CallPolicy:
         for name, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
             for pattern in rules.keys() - known:
                 log.warning("%s: %s is no service or method of this server", name, pattern)
-
-
-def note_overload(entry: MethodEntry) -> RpcError:
-    """Warn now and then that a method drops calls; return the error that refuses one."""
-    if count := entry.overload_warnings.due(monotonic_s()):
-        with contextlib.suppress(Exception):  # logging runs the program's filters
-            log.warning("overload: calls are dropped method=%s count=%d", entry.label, count)
-    text = f"{entry.label} is overloaded: waiting makes its calls miss their deadlines"
-    return RpcError.from_errno(Errno.LIMIT, text)
 
 
 def _mismatch_error(request: Request, entry: MethodEntry) -> RpcError:

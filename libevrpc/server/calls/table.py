@@ -39,7 +39,7 @@ from libevrpc.server.calls.index import CallIndex
 from libevrpc.server.calls.internal import Connection, check_internal
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.calls.overload import WATCHED, Ticket
-from libevrpc.server.calls.policy import CallPolicy, note_overload
+from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.postponed import Postponed
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.executors import Executors, runs_inline
@@ -148,17 +148,10 @@ class CallHost:
 
     def admits(self, request: Request, entry: MethodEntry, caller: object) -> bool:
         """Return False if a call would wait too long under overload; see `CallQueue.admits`."""
+        if not self.limits.refuses_excess or entry.is_async:
+            return True
         now_s = self.loop.poller.now_s
-        if not self.limits.refuses_excess:
-            return True
-        if (
-            entry.is_async
-            or request.oneway
-            or request.streams is not None
-            or request.timeout_ms <= 0
-        ):
-            return True
-        ticket = Ticket(None, entry.queue, caller, now_s, now_s + request.timeout_ms / 1000.0)
+        ticket = Ticket(None, entry.queue, caller, now_s, now_s + self.policy.patience_s(request))
         return self.executors.admits(entry, ticket)
 
     def log_request(self, request: Request, peer: str) -> ServerCallLog | None:
@@ -455,7 +448,7 @@ class CallTable(TableCore):
         error = None
         may_be_excess = self.poller.now_s < entry.queue.misses.until_s
         if may_be_excess and not host.admits(request, entry, self):
-            error = note_overload(entry)
+            error = entry.note_overload()
         elif limiter is not None:
             error = host.policy.acquire(limiter, entry, request)
         if error is not None:
@@ -630,7 +623,7 @@ class CallTable(TableCore):
 
     def skip(self, call: ServerCall) -> None:
         """See `CallOwner`. Unless it is refused, it stays in flight until its deadline."""
-        error = note_overload(call.entry)
+        error = call.entry.note_overload()
         if self.host.stopping and call.request.engine.features.repeats_refusals:
             self.finish(call, Interruption.from_errno(Errno.STOPPING, STOPPING))  # as if recalled
         elif self.host.limits.refuses_excess:

@@ -505,7 +505,10 @@ class TaskBatcher(Batcher):
 
     def _may_run(self, item: Item) -> bool:
         """See `Batcher`. The task of a skipped call waits until it is cancelled at its deadline."""
-        return item.ticket is None or self._queue.start(item.ticket, monotonic_s())
+        if item.ticket is None or self._queue.start(item.ticket, monotonic_s()):
+            return True
+        item.ticket.job.entry.note_overload()
+        return False
 
     def _plan(self, delay_s: float) -> None:
         """Start a batch after the calls that are ready have added their items."""

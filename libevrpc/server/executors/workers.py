@@ -26,6 +26,7 @@ from libevrpc.native import Lock
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.overload import CallQueue, MethodQueue, Ticket
+from libevrpc.server.services.methods import MethodEntry
 
 log = get_logger(__name__)
 
@@ -36,6 +37,9 @@ _LONG_TURN_S = 0.03
 """A loop whose turn has taken so long counts as behind, for `_BEHIND_S`."""
 _BEHIND_S = 0.15
 _PAUSE_S = 0.02
+_COMPUTING_SHARE = 0.2
+"""Only a method that uses this share of the interpreter pauses. If some other thread computes, a
+pause would just leave more time to that thread."""
 LONE_S = 1.0
 """After so long without two calls at once, calls count as those of a lone caller."""
 
@@ -426,32 +430,38 @@ class WorkerPool:
             job = None
             wake = None
             try:
-                with self._lock:
-                    now_s = monotonic_s()
-                    if worker in self._started:
-                        self._note_return(worker, now_s)
-                    if (ticket := self._queue.take(now_s, skipped)) is None:
-                        return
-                    job = ticket.job
-                    wake = self._note_start(worker, ticket)
-                if wake is not None:
-                    wake()
-                if now_s < self._loop_is_behind_until_s:
-                    self._pause_for_loop()
-            finally:  # these jobs have left the queue, so no other worker would find them
-                if skipped:
-                    drop_skipped(skipped)
-                    skipped.clear()
+                try:
+                    with self._lock:
+                        now_s = monotonic_s()
+                        if worker in self._started:
+                            self._note_return(worker, now_s)
+                        if (ticket := self._queue.take(now_s, skipped)) is None:
+                            return
+                        job = ticket.job
+                        wake = self._note_start(worker, ticket)
+                    if wake is not None:
+                        wake()
+                finally:  # these jobs have left the queue, so no other worker would find them
+                    if skipped:
+                        drop_skipped(skipped)
+                        skipped.clear()
+                if now_s < self._loop_is_behind_until_s and isinstance(job, ServerCall):
+                    self._pause_for_loop(job.entry)
+            finally:
                 if job is not None:
                     job.run()
 
-    def _pause_for_loop(self) -> None:
-        """Wait while a loop is behind, and the other threads keep the interpreter busy.
+    def _pause_for_loop(self, entry: MethodEntry) -> None:
+        """Wait while a loop is behind, and other calls of a method keep the interpreter busy.
 
         Threads that compute share the interpreter equally, which leaves a loop too little to refuse
         or expire the excess. It would read requests seconds late, and take them for new ones.
         """
         while (began_s := monotonic_s()) < self._loop_is_behind_until_s:
+            with self._lock:
+                gap_s = max(entry.queue.runs.gap_s(began_s), began_s - entry.queue.returned_s)
+            if (entry.times.cpu_s or 0.0) <= _COMPUTING_SHARE * gap_s:
+                return
             threading.Event().wait(_PAUSE_S)
             # Each thread that computes makes this one wake later, by about one switch interval.
             if monotonic_s() - began_s < _PAUSE_S + sys.getswitchinterval():

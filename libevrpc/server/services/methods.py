@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import Errno, UsageError
+from libevrpc.errors import Errno, RpcError, UsageError
+from libevrpc.observe.failures import get_logger
 from libevrpc.observe.metrics import Histogram
 from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.engine import ANY_METHOD, NOT_FOUND, MissingMethod, ObjectShape
@@ -16,6 +18,8 @@ from libevrpc.protocols.events import BOTH_STREAMS, UNARY, Streams
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.calls.overload import DeadlineLimiter, MethodQueue
 from libevrpc.server.services.handler_times import HandlerTimes, MethodStatistics
+
+log = get_logger(__name__)
 
 END_OF_STREAM = object()
 """The result of a call whose responses were streamed; it is encoded as nothing."""
@@ -58,7 +62,6 @@ class MethodEntry:
         latency: of all its calls.
         calls: how often it was called.
         warnings: about an inline handler that is slow, and one-way calls that expire.
-        overload_warnings: about calls that overload drops.
 
     Raises:
         UsageError: an inline handler would have to wait.
@@ -66,6 +69,7 @@ class MethodEntry:
 
     __slots__ = (
         "_mean_s",
+        "_overload_warnings",
         "admits_certificates",
         "around",
         "batcher",
@@ -85,7 +89,6 @@ class MethodEntry:
         "limiter",
         "method",
         "needs_admission_checks",
-        "overload_warnings",
         "queue",
         "service",
         "shape",
@@ -130,7 +133,7 @@ class MethodEntry:
         self.limiter: Limiter | None = None
         self.deadline_limiter: DeadlineLimiter | None = None
         self.queue = MethodQueue()
-        self.overload_warnings = Throttle()
+        self._overload_warnings = Throttle()
         self.needs_admission_checks = True  # until `CallPolicy.update_shortcut` finds no rule
         self.internal = self.fast = self.admits_certificates = False
         self.times, self.latency, self.warnings = HandlerTimes(handler), Histogram(), Throttle()
@@ -160,6 +163,14 @@ class MethodEntry:
     def note_overdue(self) -> None:
         """Count as slow until the next run is measured: one has kept a loop waiting."""
         self.fast, self.unremarkable_s = False, 0.0
+
+    def note_overload(self) -> RpcError:
+        """Warn now and then that it drops calls; return the error that refuses one."""
+        if count := self._overload_warnings.due(monotonic_s()):
+            with contextlib.suppress(Exception):  # logging runs the program's filters
+                log.warning("overload: calls are dropped method=%s count=%d", self.label, count)
+        text = f"{self.label} is overloaded: waiting makes its calls miss their deadlines"
+        return RpcError.from_errno(Errno.LIMIT, text)
 
     @property
     def label(self) -> str:
