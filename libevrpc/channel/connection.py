@@ -206,8 +206,7 @@ class Connection(ConnectionState):
         """Return why a request was refused just now."""
         broken = self._binding is not None and self._binding.transport.closed
         if broken:  # the loop may notice that later, and a retry must not get this connection again
-            text = f"connection to {self.peer} is broken"
-            self.end(CallFailure(Errno.FAILED_SOCKET, text, sent=True))
+            self._end_by_server(Errno.FAILED_SOCKET, f"connection to {self.peer} is broken")
         failure = send_failure(
             self.peer, self.down, going_away=self.going_away, broken=broken, stale=self.stale
         )

@@ -199,6 +199,12 @@ def test_a_failed_send_ends_the_connection_before_its_caller_can_retry(wire):
     assert len(wire.downs) == 1
 
 
+def test_a_send_that_notices_the_end_first_gives_the_hint_too(wire):
+    wire.connect()
+    wire.far.close()
+    assert wire.start().failure.text.endswith("is broken (wrong protocol?)")
+
+
 def test_only_requests_that_reached_the_kernel_count_as_sent(wire):
     wire.connect()
     written = wire.start()
