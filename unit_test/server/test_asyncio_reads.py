@@ -244,9 +244,11 @@ def send_together(raw, *methods, service="Service"):
 def test_the_replies_of_one_turn_share_a_send_unless_handlers_are_slow(no_takeover, monkeypatch):
     held = []
     uncork = Transport.uncork
-    monkeypatch.setattr(
-        Transport, "uncork", lambda self: held.append(len(self.held)) or uncork(self)
-    )
+
+    def spy(transport):
+        if transport.peer == raw_address:  # the other connection may hold a heartbeat's answer
+            held.append(len(transport.held))
+        uncork(transport)
 
     def count_held():
         held.clear()
@@ -256,6 +258,8 @@ def test_the_replies_of_one_turn_share_a_send_unless_handlers_are_slow(no_takeov
         return max(held)
 
     with Site() as site, contextlib.closing(Raw(site.server.address)) as raw:
+        raw_address = "{}:{}".format(*raw.sock.getsockname())
+        monkeypatch.setattr(Transport, "uncork", spy)
         connect(raw)
         site.hand_over()
         site.call("echo")
