@@ -66,7 +66,12 @@ def tally(played, from_s, to_s):
 @pytest.mark.parametrize("name", AT_USUAL_LOAD)
 def test_the_defaults_are_no_worse_than_fixed_weights(name, servers):
     seeds = {"long-calls": 20, "restart": 8 if servers == 2 else 1}.get(name, 1)  # the noisy ones
-    assert worse(name, servers, range(seeds)) == []
+    # So few long calls fail that TOLERANCE is less than one of them. A skip rests on the usual
+    # length of a run, and may hit a call that would have been quick.
+    spare_calls = 1 if name == "long-calls" else 0
+    for each in compare(SCENARIOS[name], servers, range(seeds)):
+        assert each.defaults.failed <= TOLERANCE * each.baseline.failed + spare_calls, each.setup
+        assert each.defaults.p99_s <= TOLERANCE * each.baseline.p99_s, each.setup
 
 
 @pytest.mark.parametrize("name", ["fails", "slow"])
