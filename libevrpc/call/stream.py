@@ -528,10 +528,11 @@ class ClientStream(Stream):
     def _put(self, data: bytes) -> None:
         super()._put(data)
         assert self._binding is not None
-        if not self.connected and self._binding.engine.takes_early_messages(self._id):
+        if not self.connected:
+            # Even a message that forbids a retry is kept. Another thread may be deciding on one
+            # just now, and does so without this lock.
             self._early = self._early or []
             self._early.append(bytes(data))
-        else:
-            self.connected = True
+            self.connected = not self._binding.engine.takes_early_messages(self._id)
         self._has_sent = True
         self._servers_turn_s = 0.0

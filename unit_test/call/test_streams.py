@@ -5,6 +5,7 @@ import gc
 import itertools
 import random
 import socket
+import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -13,8 +14,10 @@ import pytest
 
 from libevrpc import ClientController, ProtocolError, RpcClient, RpcError, UsageError, aio
 from libevrpc.call import binding
+from libevrpc.call.stream import ClientStream, Stream
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta, StreamSettings
 from libevrpc.protocols.prpc import codec, streams
+from libevrpc.server.connection.session import Session
 from unit_test.support.rpc import ECHO, WAIT_S, Raw, echo_pb2, request, wait_until
 from unit_test.support.streams import BLOCK, KINDS, AsyncKinds, Kinds, message
 
@@ -337,3 +340,44 @@ def test_failures_of_a_clients_interceptor_end_the_call_and_are_raised(rpc_serve
         with pytest.raises(ZeroDivisionError):
             next(call := client.stub(KINDS).Down(message()))
         assert not call.cancel()
+
+
+@pytest.mark.parametrize("wire", ["grpc", "prpc"])
+def test_a_message_that_is_sent_while_its_try_is_refused_reaches_the_next_try(
+    served, monkeypatch, wire
+):
+    put, offer = Stream._put, ClientStream.offer  # noqa: SLF001
+    has_room, is_retried, was_put = (threading.Event() for _ in range(3))
+    offers = []
+
+    def put_late(stream, data):
+        if has_room.is_set():
+            return put(stream, data)
+        has_room.set()
+        stream._lock.release()  # noqa: SLF001 - the loop may need it before it reads the refusal
+        assert is_retried.wait(WAIT_S)
+        stream._lock.acquire()  # noqa: SLF001
+        put(stream, data)
+        was_put.set()
+
+    def note_offer(stream, *arguments):
+        if offers:
+            is_retried.set()
+            assert was_put.wait(WAIT_S)
+        offers.append(stream)
+        return offer(stream, *arguments)
+
+    def receive_late(session, data):
+        assert not offers or has_room.wait(WAIT_S)
+        on_bytes(session, data)
+
+    on_bytes = Session.on_bytes
+    monkeypatch.setattr(Session, "on_bytes", receive_late)
+    monkeypatch.setattr(Stream, "_put", put_late)
+    monkeypatch.setattr(ClientStream, "offer", note_offer)
+    with RpcClient(served.address, wire=wire, eager_requests=True) as client:
+        stub = client.stub(KINDS)
+        stub.One(message())
+        served.faults.refuse(times=1)
+        assert values(stub.Both([message(b"a"), message(b"b")])) == [b"a", b"b"]
+    assert len(offers) == 2

@@ -79,6 +79,7 @@ class _Request(GrpcCall):
     Attributes:
         head, metadata: the parts of its header block before and behind the time-out.
         body: its only message until that is sent; None for a stream of requests.
+        early: messages from an earlier try, until its stream is opened.
         begun: a message of its stream was sent or received, so there can be no other try.
         headers, fields: what has come of the response's headers and trailers; None: nothing.
     """
@@ -88,6 +89,7 @@ class _Request(GrpcCall):
     body: bytes | None
     metadata = b""
     sends_many = False
+    early: tuple[bytes, ...] = ()
     begun = False
     reports_headers = False
     headers: dict[str, str] | None = None
@@ -268,10 +270,20 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         request.body = None
         if body is not None:
             self.send_prefixed(request, body, b"")
-        elif request.ending is not None:
-            self.send_end(request, b"")
+        else:
+            self._send_early(request)
         if request.streams:
             self.events.append(Writable(request.key))
+
+    def _send_early(self, request: _Request) -> None:
+        """Send what a stream of requests was given before it was opened."""
+        has_ended = request.ending is not None
+        request.ending = None
+        for data in request.early:
+            self.send_message(request.key, data)
+        request.early = ()
+        if has_ended:
+            self.end_stream(request.key)
 
     def ping(self, call: Sender | None) -> Frame:
         """See `ClientEngine` and `send_settings`."""
@@ -290,9 +302,17 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
     def send_message(self, stream_id: int, data: bytes) -> None:
         """See `Engine`."""
         request = self.calls_by_key.get(stream_id)
-        if request is not None and request.id and request.ending is None:
+        if request is None or request.ending is not None:
+            return
+        if request.id:
             request.begun = True
             self.send_prefixed(request, data)
+        else:
+            request.early += (data,)
+
+    def takes_early_messages(self, stream_id: int) -> bool:
+        """See `ClientEngine`."""
+        return stream_id not in self.calls_by_key
 
     def end_stream(self, stream_id: int) -> None:
         """See `ClientEngine`."""

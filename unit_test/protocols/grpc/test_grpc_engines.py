@@ -92,6 +92,22 @@ def start(engine, call_id, streams=None):
 # -- the client ---------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("size", [1, SHORT_BYTES + 1])
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_message_of_an_earlier_try_waits_with_its_stream(size, has_ended):
+    ends = client_ends()
+    ends.engine.peer_streams_max = 1
+    start(ends.engine, 2, BOTH_STREAMS)
+    ends.engine.send_message(2, bytes(size))
+    if has_ended:
+        ends.engine.end_stream(2)
+    ends.engine.cancel(1, False)
+    ends.exchange()
+    data = b"".join(each.data for each in ends.seen if isinstance(each, events.DataReceived))
+    assert data == PREFIX.pack(0, size) + bytes(size)
+    assert any(isinstance(each, events.StreamEnded) for each in ends.seen) == has_ended
+
+
 def test_steps_for_a_call_that_has_ended_send_nothing():
     for engine in (client_ends().engine, server_ends().engine):
         engine.send_message(9, b"late")
