@@ -263,7 +263,8 @@ class AcceptedSocket(TlsSocket):
     """A server's end, which finds out from the first bytes whether the client uses TLS.
 
     Attributes:
-        handshake_s: when the client last sent a part of its handshake, unless that has failed.
+        handshake_s: when the client last sent a part of its handshake.
+        has_failed: that handshake has failed.
     """
 
     def __init__(self, sock: socket.socket, server: ServerTls, peer: str) -> None:
@@ -271,7 +272,7 @@ class AcceptedSocket(TlsSocket):
         self._server = server
         self._peer = peer
         self._first: bytes | None = b""
-        self._failed = False
+        self.has_failed = False
         self.handshake_s = -inf
 
     def _begin(self, data: bytes) -> bytes:
@@ -284,7 +285,7 @@ class AcceptedSocket(TlsSocket):
             self.plaintext = not data.startswith(HELLO)
         if self.plaintext:
             return data
-        if self._failed:
+        if self.has_failed:
             return b""
         self.handshake_s = monotonic_s()
         return self._decrypt(data)
@@ -295,8 +296,7 @@ class AcceptedSocket(TlsSocket):
         if self._shaken:
             return super().fail(error)
         # Read on until the client closes: a reset would destroy the alert on its way there.
-        self._failed = True
-        self.handshake_s = -inf
+        self.has_failed = True
         self.shutdown(socket.SHUT_WR)
         return b""
 

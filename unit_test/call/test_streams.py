@@ -352,7 +352,8 @@ def test_a_message_that_is_sent_while_its_try_is_refused_reaches_the_next_try(
 
     def put_late(stream, data):
         if has_room.is_set():
-            return put(stream, data)
+            put(stream, data)
+            return
         has_room.set()
         stream._lock.release()  # noqa: SLF001 - the loop may need it before it reads the refusal
         assert is_retried.wait(WAIT_S)

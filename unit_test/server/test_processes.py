@@ -10,6 +10,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -24,7 +25,7 @@ from libevrpc.net.listener import bind_endpoints
 from libevrpc.server import dispatch_thread
 from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
 from libevrpc.server.server import parts_of
-from unit_test.support.rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S, Raw
 
 pytestmark = pytest.mark.live
 
@@ -181,6 +182,20 @@ def test_a_killed_child_loses_only_its_calls_that_cannot_be_repeated(start, tmp_
     assert parent.pids()[0] != victim
     assert parent.pids()[1] == other
     assert f"pid={victim} has ended with signal 9" in parent.log.read_text()
+
+
+def test_a_frozen_child_reads_a_first_request_before_it_closes_an_old_connection(start):
+    parent = start(connection_age_max_s=0.3).ready()
+    child = psutil.Process(parent.pids()[0])
+    with contextlib.closing(Raw(parent.ask("server.process_addresses")[0])) as peer:
+        own = peer.sock.getsockname()
+        wait_until(lambda: any(each.raddr == own for each in child.net_connections()))
+        child.suspend()
+        wait_until(lambda: child.status() == psutil.STATUS_STOPPED)
+        peer.send(b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n")
+        time.sleep(1.6)  # noqa: TID251 - longer than a new connection may be silent
+        child.resume()
+        assert peer.sock.recv(100).startswith(b"HTTP/1.1 ")
 
 
 def test_connections_that_wait_at_the_common_port_outlive_all_children(start):

@@ -119,11 +119,26 @@ def test_a_body_may_follow_its_100_continue_after_a_round_trip(world, rpc_serve)
         assert peer.sock.recv(1000).startswith(b"HTTP/1.1 200")
 
 
-def test_a_peer_that_has_sent_nothing_hardly_delays_a_stop(world, rpc_serve, files):
-    served = rpc_serve(Foo(), tls_cert_file=files[1])
-    with closing(Raw(served.address)), world.takes(0.1, within_s=0.02):
+@pytest.mark.parametrize("sent_bytes", [0, 20])
+def test_a_busy_client_may_be_slow_to_send_its_first_call(world, rpc_serve, sent_bytes):
+    served = rpc_serve(Foo())
+    with closing(Raw(served.address)) as peer, ThreadPoolExecutor(1) as threads:
+        peer.send(POST[:sent_bytes])
         world.settle()
-        served.server.stop(WAIT_S)
+        threads.submit(served.server.stop, WAIT_S)
+        world.advance(1.2)
+        peer.send(POST[sent_bytes:])
+        assert peer.sock.recv(1000).startswith(b"HTTP/1.1 200")
+
+
+@pytest.mark.parametrize(("silent_s", "takes_s"), [(0, ROUND_TRIP_S), (2, 0)])
+def test_a_silent_peer_delays_a_stop_only_while_it_is_new(world, rpc_serve, silent_s, takes_s):
+    served = rpc_serve(Foo())
+    with closing(Raw(served.address)):
+        world.settle()
+        world.advance(silent_s)
+        with world.takes(takes_s, within_s=0.02):
+            served.server.stop(WAIT_S)
 
 
 def test_a_failed_handshake_hardly_delays_a_stop(world, rpc_serve, files):

@@ -32,8 +32,7 @@ _NOTICE_BYTES_MAX = 512
 """So much may be the notice of a stop alone. A peer that has vanished never acknowledges it, and
 must not delay the stop."""
 _NEXT_BYTES_S = 0.1
-"""How long the rest of a message, or the first message after a connect, is waited for before the
-connection counts as idle."""
+"""How long the rest of a message is waited for before the connection counts as idle."""
 _ROUND_TRIP_S = 1.5
 """How long a peer in a handshake may take for its next step, which may need the server's answer."""
 
@@ -100,6 +99,7 @@ class Lifetime:
         now_s = self._transport.loop.now_s
         settings = self._calls.settings
         self._calls.free_memory()
+        may_close = timers.may_close(now_s)  # after SIGCONT, the poll has returned nothing
         delivers = self._notes_delivery(now_s)
         if transport.paused:
             timers.skip_pause(now_s)
@@ -107,11 +107,9 @@ class Lifetime:
         # A peer is only asked to replace an old connection. Closing it could cut off a request, and
         # brpc's clients then fail all calls until their health check (Socket::OnFailed).
         if now_s >= timers.old_at_s:
-            # The first call of a new connection may still be on its way.
-            is_silent = now_s - timers.last_read_s >= _ROUND_TRIP_S
             if timers.heartbeats or self._engines.lack_heartbeats:
                 self.send_goaway(IDLE)
-            elif not timers.message_received and is_silent and self.is_idle():
+            elif may_close and not timers.message_received and self.is_idle():
                 transport.finish("it is too old")
         # Clients of 0.1.0 never confirm the end of a stream, and must become idle all the same.
         busy = self._unanswered(closed_streams=False) or (
@@ -124,7 +122,7 @@ class Lifetime:
         if stalled_s is not None:
             stalled_s = max(stalled_s, self._delivered_s)
         due_s, reason = timers.due(busy or delivers, stalled_s)
-        if timers.may_close(now_s) and due_s <= now_s:
+        if may_close and due_s <= now_s:
             if not self._send_timeout_notice(reason):
                 self._announce_close()
                 self.close(reason)
@@ -206,8 +204,8 @@ class Lifetime:
         """Return True if no call but `except_call` is in flight, no reply waits, and no request
         is arriving.
 
-        A request may be arriving if part of a message is there, shortly after a connect, and for a
-        round trip after each step of a handshake.
+        A request may be arriving if part of a message is there, and for a round trip after the
+        connect and after each step of a handshake.
         """
         excepted = except_call is not None and except_call in self._calls.in_flight.copy().values()
         unsent = self._transport.unsent_bytes or self._engines.unsent_bytes
@@ -225,15 +223,17 @@ class Lifetime:
         return now_s - timers.last_read_s >= _NEXT_BYTES_S
 
     def _is_in_handshake(self, now_s: float) -> bool:
-        """Return True if the peer has just taken a step of TLS or of a preface, and not called yet.
+        """Return True if the peer has just connected or taken a step, and has not called yet.
 
-        A peer that has sent nothing is not waited for: a client's first bytes need no answer.
+        A client's first bytes need no answer, but a busy client or a proxy may send them late.
         """
         if now_s < self._call_due_s:
             return self._calls.last_number == self._last_number
-        if self.tls is None or self.timers.message_received:
+        tls = self.tls
+        if self.timers.message_received or (tls is not None and tls.has_failed):
             return False
-        return now_s < self.tls.handshake_s + _ROUND_TRIP_S
+        step_s = max(self.timers.last_read_s, _NEVER_S if tls is None else tls.handshake_s)
+        return now_s < step_s + _ROUND_TRIP_S
 
     def _awaits_last_request(self) -> bool:
         """Return True if a child stops whose peer can learn of that only from a further reply.
