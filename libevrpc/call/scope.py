@@ -72,8 +72,9 @@ class CallScope:
         if (call := self.call) is None or (self.thread and self.thread != get_ident()):
             return None, {}
         follows = _detached.get() is not self and call.awaited
-        deadline_s = call.deadline_s if follows else None
-        return deadline_s, call.request.user_fields or {}
+        # A caller reports an expiry before the server's own deadline if its request was slow.
+        deadline_s = call.arrived_s if call.expired_at_caller else call.deadline_s
+        return deadline_s if follows else None, call.request.user_fields or {}
 
     @property
     def _hooks(self) -> dict[CancelHook, bool]:

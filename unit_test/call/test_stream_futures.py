@@ -192,7 +192,9 @@ def test_a_handler_whose_call_is_cancelled_offers_no_further_stream(fake, way):
     def in_handler():
         SCOPE.set(scope := CallScope())
         request = SimpleNamespace(user_fields=None)
-        scope.call = SimpleNamespace(awaited=True, deadline_s=inf, request=request)
+        scope.call = SimpleNamespace(
+            awaited=True, deadline_s=inf, expired_at_caller=False, request=request
+        )
         scope.cancel(RpcError(StatusCode.CANCELLED, "the caller has left"))
         list(getattr(client, way)("Foo.late"))
 

@@ -9,6 +9,7 @@ import pytest
 import libevrpc
 from libevrpc import RpcClient, StatusCode
 from unit_test.support.pages import report, samples
+from unit_test.support.rpc import WAIT_S, Foo
 
 pytestmark = pytest.mark.virtual
 
@@ -188,3 +189,22 @@ def test_every_end_of_a_call_leaves_no_work(world, jobs, method):
     assert expired.exception().code is StatusCode.DEADLINE_EXCEEDED
     assert failed.exception().code is StatusCode.UNKNOWN
     assert (jobs.done, counts_of(jobs.server)) == ([3], (0, 0))
+
+
+def test_a_handler_inherits_no_time_once_its_caller_has_reported_the_expiry(world, rpc_serve):
+    backend, nested = rpc_serve(Foo()), []
+
+    class Front:
+        def work(self, controller):
+            controller.wait_cancelled(WAIT_S)
+            nested.append(backend.client.future("Foo.add", 1))
+
+    front = rpc_serve(Front())
+    link = world.link(front.address)
+    link.delay_s = 0.2  # So the server's own deadline is later than that of its caller.
+    call = front.client.future("Front.work", timeout_s=2)
+    world.advance(1.5)
+    link.delay_s = 0.0
+    assert call.exception().code is StatusCode.DEADLINE_EXCEEDED
+    world.advance(1)
+    assert "inherited" in nested[0].exception().text
