@@ -10,7 +10,6 @@ import signal
 import socket
 import sys
 import threading
-import time
 from collections import Counter
 from pathlib import Path
 
@@ -193,7 +192,10 @@ def test_a_frozen_child_reads_a_first_request_before_it_closes_an_old_connection
         child.suspend()
         wait_until(lambda: child.status() == psutil.STATUS_STOPPED)
         peer.send(b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n")
-        time.sleep(1.6)  # noqa: TID251 - longer than a new connection may be silent
+        peer.sock.settimeout(1.6)  # longer than a new connection may be silent
+        with pytest.raises(TimeoutError):
+            peer.sock.recv(1)
+        peer.sock.settimeout(WAIT_S)
         child.resume()
         assert peer.sock.recv(100).startswith(b"HTTP/1.1 ")
 
