@@ -529,8 +529,8 @@ class ClientStream(Stream):
         super()._put(data)
         assert self._binding is not None
         if not self.connected:
-            # Even a message that forbids a retry is kept. Another thread may be deciding on one
-            # just now, and does so without this lock.
+            # Even a message that forbids a retry is kept. Another thread reads `connected` without
+            # the stream's lock, and may just have decided to retry.
             self._early = self._early or []
             self._early.append(bytes(data))
             self.connected = not self._binding.engine.takes_early_messages(self._id)

@@ -99,7 +99,8 @@ class Lifetime:
         now_s = self._transport.loop.now_s
         settings = self._calls.settings
         self._calls.free_memory()
-        may_close = timers.may_close(now_s)  # after SIGCONT, the poll has returned nothing
+        # After SIGCONT, this check can run before the loop has read the bytes that have arrived.
+        may_close = timers.may_close(now_s)
         delivers = self._notes_delivery(now_s)
         if transport.paused:
             timers.skip_pause(now_s)
