@@ -383,6 +383,7 @@ class ClientStream(Stream):
     Attributes:
         connected: a server has accepted it, or a message has passed, so the call is not retried.
             Early messages do not count: each try sends them again.
+        try_has_failed: senders wait for the next try, even if the failed one still shows room.
         takes_turns: the program sends each message itself. Then the time in which it waits for a
             response also counts for `waited_s`.
         may_send_early: see `Sender`.
@@ -395,6 +396,7 @@ class ClientStream(Stream):
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
         super().__init__(streams, message_bytes_max)
         self.connected = False
+        self.try_has_failed = False
         self.takes_turns = False
         self.may_send_early = False
         self.aborted = False
@@ -456,6 +458,7 @@ class ClientStream(Stream):
         with self._lock:
             self._release()
             self._join(binding, call_id)
+            self.try_has_failed = False
             sent = send()
             if self._ended or not sent:
                 self._release()
@@ -516,7 +519,8 @@ class ClientStream(Stream):
         self._servers_turn_s = self._servers_turn_s or monotonic_s()
 
     def _writable(self) -> bool:
-        if not (ready := super()._writable()):
+        awaits_next_try = self.try_has_failed and not (self._ended or self._sent_all)
+        if not (ready := not awaits_next_try and super()._writable()):
             self._begin_servers_turn()
         return ready
 

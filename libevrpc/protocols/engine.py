@@ -522,8 +522,8 @@ class ClientEngine(Engine):
     def takes_early_messages(self, stream_id: int) -> bool:
         """Return True if a server that has not accepted a stream yet may get messages on it.
 
-        The stream must keep them, since it can still be refused. It is also True once the stream's
-        try has ended, because the next try has to send the message. Needs no lock.
+        The stream must keep them, since it can still be refused. Over gRPC, it is True only once
+        the try has ended, so that a message that has just missed it allows a retry. Needs no lock.
         """
         return False
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import threading
 
 import grpc
 import pytest
@@ -11,6 +12,7 @@ from launch.process import free_ports
 import libevrpc.grpc
 from center.embed import CenterNode
 from libevrpc import ConfigError, RpcError, StatusCode, UsageError
+from libevrpc.client.attempts import Attempts
 from libevrpc.client.status_retries import StatusRetries
 from libevrpc.grpc.calling.metadata import received_pairs
 from libevrpc.grpc.calling.options import ChannelOptions, our_target
@@ -142,6 +144,35 @@ def test_the_retry_policy(request_, trailers, more, tries):
             channel.unary_unary(ONE)(request_)
         assert channel.unary_unary(ONE).future(request_).exception()
         assert len(service.calls) == 2 * tries
+
+
+@pytest.mark.parametrize("wire", ["grpc", "prpc"])
+def test_messages_that_are_given_before_a_retry_reach_the_next_try(rpc_serve, monkeypatch, wire):
+    class Joining(Kinds):
+        def up(self, requests):
+            return message(b"".join(each.value for each in requests))
+
+    after, is_decided = Attempts.after, threading.Event()
+
+    def note_decision(*arguments):
+        step = after(*arguments)
+        is_decided.set()
+        return step
+
+    def requests():
+        assert is_decided.wait(WAIT_S)
+        yield from map(message, [b"a", b"b", b"c"])
+
+    served = rpc_serve(Joining())
+    served.faults.drop(times=1)
+    monkeypatch.setattr(Attempts, "after", note_decision)
+    monkeypatch.setenv("LIBEVRPC_CLIENT_WIRE", wire)
+    monkeypatch.setenv("LIBEVRPC_CLIENT_EAGER_REQUESTS", "true")
+    policy = POLICY | {"initialBackoff": "0.2s", "maxBackoff": "0.2s"}
+    options = configured({"name": [{}], "retryPolicy": policy})
+    with libevrpc.grpc.channel(served.address, options=options) as channel:
+        up = channel.stream_unary("/kinds.Kinds/Up", *CODEC)
+        assert up(requests(), WAIT_S) == message(b"abc")
 
 
 def test_delays_of_the_retry_policy():

@@ -278,7 +278,7 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
     def takes_early_messages(self, stream_id: int) -> bool:
         """See `ClientEngine`."""
         stream = self.open_streams.get(stream_id)
-        return stream is None or stream.sends_early
+        return stream is not None and stream.sends_early
 
     def end_stream(self, stream_id: int) -> None:
         """See `ClientEngine`."""
