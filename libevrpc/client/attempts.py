@@ -273,8 +273,8 @@ class Attempts:
         if reply is None or call.failure is not None or reply.error_code or self.oneway:
             self._endpoint = self._endpoint or call.endpoint
             if stream is not None:
-                # This comes before `connected` is read. So at most one message can follow the
-                # decision to retry, and the stream keeps that one for the next try.
+                # The senders stop before `connected` is read. So at most one message can follow
+                # the decision to retry, and the stream keeps that message for the next try.
                 stream.try_has_failed = True
             step = self._after_failure(call, now_s)
             if stream is not None and stream.connected and isinstance(step, Retry | Wait):

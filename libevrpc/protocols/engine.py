@@ -522,8 +522,9 @@ class ClientEngine(Engine):
     def takes_early_messages(self, stream_id: int) -> bool:
         """Return True if a server that has not accepted a stream yet may get messages on it.
 
-        The stream must keep them, since it can still be refused. Over gRPC, it is True only once
-        the try has ended, so that a message that has just missed it allows a retry. Needs no lock.
+        The stream must keep these messages, since the call can still be refused. The gRPC client
+        returns True only once the try has ended: a message that is sent then has reached no server,
+        so the call can still be retried. Needs no lock.
         """
         return False
 
