@@ -23,7 +23,9 @@ from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated
 from libevrpc.net.addresses import Endpoint
+from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.switch_interval import Batch, run_batch
+from libevrpc.observe.metrics import Metric
 from libevrpc.observe.oneline import one_line
 from libevrpc.observe.throttle import Throttle
 from libevrpc.system import system
@@ -336,6 +338,13 @@ class ServerTls:
     def accept(self, sock: socket.socket, peer: str) -> AcceptedSocket | None:
         """Return the socket to use instead of an accepted one; None: its port has no TLS."""
         return AcceptedSocket(sock, self, peer)
+
+    def metrics(self) -> Iterable[Metric]:
+        """Return the metrics of the certificate."""
+        return ()
+
+    def watch(self, loop: EventLoop) -> None:
+        """Warn from now on when the certificate is near its end. Called once, at the start."""
 
     def warn(self, peer: str, cause: str) -> None:
         """Log a failure, unless its cause was logged recently. OpenSSL has a fixed set of them."""
