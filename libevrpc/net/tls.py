@@ -14,16 +14,18 @@ import ssl
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
-from libevrpc.clock import monotonic_s
+from libevrpc.clock import monotonic_s, unix_s
 from libevrpc.config.credentials import Reloading
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated
 from libevrpc.net.addresses import Endpoint
+from libevrpc.net.certificates import Chain, chain_of_context, chain_of_file
 from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.expiry import ExpiryWatch, expiry_metrics, warn_of_expiry
 from libevrpc.net.switch_interval import Batch, run_batch
 from libevrpc.observe.metrics import Metric
 from libevrpc.observe.oneline import one_line
@@ -269,8 +271,10 @@ class AcceptedSocket(TlsSocket):
         has_failed: that handshake has failed.
     """
 
-    def __init__(self, sock: socket.socket, server: ServerTls, peer: str) -> None:
-        super().__init__(sock, server.context(), None)
+    def __init__(
+        self, sock: socket.socket, context: ssl.SSLContext, server: ServerTls, peer: str
+    ) -> None:
+        super().__init__(sock, context, None)
         self._server = server
         self._peer = peer
         self._first: bytes | None = b""
@@ -303,23 +307,36 @@ class AcceptedSocket(TlsSocket):
         return b""
 
 
+class _Loaded(NamedTuple):
+    """A context and the certificates that it sends; None if only the program knows them."""
+
+    context: ssl.SSLContext
+    chain: Chain | None
+
+
 class ServerTls:
     """The TLS of one server. Thread-safe.
 
     Args:
         alpn: the protocols to offer, the preferred one first; empty: as `alpn_names` has them.
+        chain: the certificates of the given context, if the caller knows them.
 
     Raises:
         ConfigError: a file or the context is wrong.
     """
 
     def __init__(
-        self, settings: ServerSettings, given: ssl.SSLContext | None, alpn: Sequence[str] = ()
+        self,
+        settings: ServerSettings,
+        given: ssl.SSLContext | None,
+        alpn: Sequence[str] = (),
+        chain: Chain | None = None,
     ) -> None:
         if given is None and not settings.tls_cert_file:
             raise ConfigError(f"tls = {settings.tls}: needs tls_cert_file, or an ssl_context")
         self.required = settings.tls != "optional"
-        self.context = _contexts(settings, given, ssl.PROTOCOL_TLS_SERVER, alpn)
+        self._loaded = _contexts(settings, given, ssl.PROTOCOL_TLS_SERVER, alpn, chain)
+        self.expiry = ExpiryWatch(settings.tls_cert_file if given is None else "", self.chain)
         wish = settings.tls_client_cert
         asks = bool(settings.tls_ca_file) if wish == "auto" else wish != "off"
         least = ssl.CERT_OPTIONAL if wish == "optional" else ssl.CERT_REQUIRED
@@ -335,16 +352,32 @@ class ServerTls:
         """True if every client must have a certificate."""
         return self.required and self.context().verify_mode == ssl.CERT_REQUIRED
 
+    def context(self) -> ssl.SSLContext:
+        """Return the context for a new connection."""
+        return self._loaded().context
+
+    def chain(self) -> Chain:
+        """Return the periods of the certificates that a new connection gets."""
+        context, chain = self._loaded()
+        # The result is not kept, since a program may load another certificate into its context.
+        return chain_of_context(context) if chain is None else chain
+
     def accept(self, sock: socket.socket, peer: str) -> AcceptedSocket | None:
         """Return the socket to use instead of an accepted one; None: its port has no TLS."""
-        return AcceptedSocket(sock, self, peer)
+        context, chain = self._loaded()
+        if chain is not None:  # else the check would cost a second handshake
+            self.expiry.check(chain)
+        return AcceptedSocket(sock, context, self, peer)
 
     def metrics(self) -> Iterable[Metric]:
         """Return the metrics of the certificate."""
-        return ()
+        chain = self.chain()
+        self.expiry.check(chain)
+        return expiry_metrics(chain)
 
     def watch(self, loop: EventLoop) -> None:
         """Warn from now on when the certificate is near its end. Called once, at the start."""
+        self.expiry.start(loop)
 
     def warn(self, peer: str, cause: str) -> None:
         """Log a failure, unless its cause was logged recently. OpenSSL has a fixed set of them."""
@@ -370,7 +403,8 @@ class ClientTls:
         given: ssl.SSLContext | None = None,
         name: str = "",
     ) -> None:
-        self._context = _contexts(settings, given, ssl.PROTOCOL_TLS_CLIENT)
+        self._loaded = _contexts(settings, given, ssl.PROTOCOL_TLS_CLIENT)
+        self._cert_file = settings.tls_cert_file
         self._name = name
         if given is not None and settings.tls_ca_file and given.verify_mode == ssl.CERT_NONE:
             raise ConfigError(
@@ -388,7 +422,9 @@ class ClientTls:
         """
         name = (self._name or endpoint.dns_name or endpoint.host or "localhost").removesuffix(".")
         try:
-            secured = TlsSocket(sock, self._context(), name)
+            context, chain = self._loaded()
+            warn_of_expiry(self._cert_file, chain or (), unix_s())
+            secured = TlsSocket(sock, context, name)
             sock = secured
             secured.shake_hands(monotonic_s() + timeout_s)
         except (OSError, ValueError) as exc:
@@ -398,15 +434,23 @@ class ClientTls:
 
 
 def _contexts(
-    settings: ClientSettings | ServerSettings, given: Any, protocol: Any, alpn: Sequence[str] = ()
-) -> Reloading[ssl.SSLContext]:
+    settings: ClientSettings | ServerSettings,
+    given: Any,
+    protocol: Any,
+    alpn: Sequence[str] = (),
+    given_chain: Chain | None = None,
+) -> Reloading[_Loaded]:
     """Return what returns the context for each new connection."""
+
+    def read() -> _Loaded:
+        return _Loaded(_load(settings, protocol, alpn), chain_of_file(settings.tls_cert_file))
+
     if given is None:
         paths = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
-        return Reloading("certificate", paths, lambda: _load(settings, protocol, alpn))
+        return Reloading("certificate", paths, read)
     if not isinstance(given, ssl.SSLContext) or given.protocol not in (protocol, ssl.PROTOCOL_TLS):
         raise ConfigError(f"argument ssl_context: must be an ssl.SSLContext({protocol.name})")
-    return Reloading("certificate", (), lambda: given)
+    return Reloading("certificate", (), lambda: _Loaded(given, given_chain))
 
 
 def client_context(settings: ClientSettings) -> ssl.SSLContext:

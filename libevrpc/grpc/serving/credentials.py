@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import grpc
 
 from libevrpc.config.settings import ServerSettings
+from libevrpc.net.certificates import chain_of_pem
 from libevrpc.net.tls import ServerTls, context_of_pem
 from libevrpc.observe.failures import get_logger, log_failure
 
@@ -58,7 +59,8 @@ class ServerCertificateConfiguration:
             if checks_clients and self._roots:  # else grpcio does not ask for a certificate either
                 parts["tls_ca_file"] = self._roots
             context = context_of_pem(parts, ssl.PROTOCOL_TLS_SERVER)
-            self._loaded[checks_clients] = ServerTls(ServerSettings(), context)
+            chain = chain_of_pem(bytes(self._chain))
+            self._loaded[checks_clients] = ServerTls(ServerSettings(), context, chain=chain)
         return self._loaded[checks_clients]
 
 

@@ -14,6 +14,7 @@ from libevrpc.errors import ConfigError
 from libevrpc.grpc.options import UnservedError
 from libevrpc.grpc.serving.credentials import ServerCredentials
 from libevrpc.net.addresses import Endpoint, parse_endpoint
+from libevrpc.net.certificates import Chain
 from libevrpc.net.listener import is_loopback, unbind
 from libevrpc.net.resolver import LOCALHOST
 from libevrpc.net.tls import AcceptedSocket, ServerTls
@@ -121,11 +122,18 @@ class _TlsByPort(ServerTls):
     def __init__(self, credentials: dict[_Address, ServerCredentials], first: ServerTls) -> None:
         super().__init__(ServerSettings(), first.context())
         self._credentials = credentials
+        self._latest = {each: each.tls for each in credentials.values()}
+
+    def chain(self) -> Chain:
+        """Return the certificates of all ports. As in grpcio, only a connection calls a fetcher."""
+        return tuple(each for tls in self._latest.values() if tls for each in tls.chain())
 
     def accept(self, sock: socket.socket, peer: str) -> AcceptedSocket | None:
         """See `ServerTls.accept`; return None on a port without TLS."""
         found = self._credentials_at(sock)
         tls = found.tls if found.renewed is None else found.renewed()
+        self._latest[found] = tls
+        self.expiry.check(self.chain())
         return None if tls is None else tls.accept(sock, peer)
 
     def _credentials_at(self, sock: socket.socket) -> ServerCredentials:

@@ -1,0 +1,110 @@
+"""Read when certificates end. `ssl` shows the dates of a peer's certificate, but not of our own."""
+
+from __future__ import annotations
+
+import binascii
+import contextlib
+import os
+import re
+import ssl
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+# RFC 7468, 2 and 5.1. OpenSSL also takes a byte order mark and its own label TRUSTED CERTIFICATE.
+_PEM_BLOCK = re.compile(
+    rb"^(?:\xef\xbb\xbf)?-----BEGIN (X509 |TRUSTED |)CERTIFICATE-----([^-]*)-----END ", re.MULTILINE
+)
+_TIME = re.compile(rb"(\d{4})(\d\d)(\d\d)(\d\d)(\d\d)(\d\d)Z")
+_VERSION_TAG = 0xA0
+_UTC_TIME_TAG = 0x17
+_LONG_FORM = 0x80
+
+
+class Validity(NamedTuple):
+    """The period of one certificate, in seconds since 1970."""
+
+    start_s: int
+    end_s: int
+
+
+Chain = tuple[Validity, ...]
+"""The periods of the certificates that are sent together; empty if they are unknown."""
+
+
+def chain_of_pem(text: bytes) -> Chain:
+    """Return the periods of the certificates that OpenSSL sends from this text. Never raises.
+
+    A certificate whose dates cannot be read is left out.
+    """
+    chain = []
+    for number, (label, encoded) in enumerate(_PEM_BLOCK.findall(text)):
+        if number == 0 or label != b"TRUSTED ":  # OpenSSL skips that label after the first block
+            with contextlib.suppress(ValueError):
+                chain.append(_validity(binascii.a2b_base64(encoded)))
+    return tuple(chain)
+
+
+def chain_of_file(path: str) -> Chain:
+    """Return `chain_of_pem` of a file; nothing if it cannot be read."""
+    with contextlib.suppress(OSError):
+        if os.path.isfile(path):  # OpenSSL has emptied a pipe, and a second read could block
+            return chain_of_pem(Path(path).read_bytes())
+    return ()
+
+
+def chain_of_context(context: ssl.SSLContext) -> Chain:
+    """Return the period of a server's own certificate, as a handshake in memory shows it.
+
+    Before Python 3.13, `ssl` does not show the issuers that the peer has sent.
+    """
+    if context.sni_callback is not None:  # the program chooses a certificate for each client
+        return ()
+    trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    trusting.check_hostname = False
+    trusting.verify_mode = ssl.CERT_NONE
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    with contextlib.suppress(OSError, ValueError):  # as when TLS 1.2 needs a client's certificate
+        client = trusting.wrap_bio(to_client, to_server)
+        server = context.wrap_bio(to_server, to_client, server_side=True)
+        for side in (client, server, client, server):  # at most two round trips (RFC 8446, 2.1)
+            with contextlib.suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+                if side is client:
+                    break
+        client.do_handshake()
+        return (_validity(client.getpeercert(binary_form=True) or b""),)
+    return ()
+
+
+def _validity(certificate: bytes) -> Validity:
+    """Return the period of a certificate in DER (RFC 5280, 4.1), or raise ValueError."""
+    _, signed, _ = _split(certificate)
+    _, fields, _ = _split(signed)
+    has_version = fields.startswith(bytes([_VERSION_TAG]))
+    for _ in range(has_version + 3):  # then the serial number, the algorithm and the issuer
+        _, _, fields = _split(fields)
+    _, times, _ = _split(fields)
+    start_tag, start, times = _split(times)
+    end_tag, end, _ = _split(times)
+    return Validity(_seconds(start_tag, start), _seconds(end_tag, end))
+
+
+def _split(data: bytes) -> tuple[int, bytes, bytes]:
+    """Return the tag and contents of the first value, and the bytes after it (X.690, 8.1)."""
+    tag, length = data[:2]
+    start = 2
+    if length >= _LONG_FORM:
+        start += length - _LONG_FORM
+        length = int.from_bytes(data[2:start], "big")
+    return tag, data[start : start + length], data[start + length :]
+
+
+def _seconds(tag: int, text: bytes) -> int:
+    """Return a UTCTime or GeneralizedTime (RFC 5280, 4.1.2.5) as seconds since 1970."""
+    if tag == _UTC_TIME_TAG:
+        text = (b"19" if text >= b"50" else b"20") + text
+    if (found := _TIME.fullmatch(text)) is None:
+        raise ValueError("not a time of RFC 5280")
+    year, month, day, hour, minute, second = map(int, found.groups())
+    return int(datetime(year, month, day, hour, minute, second, tzinfo=UTC).timestamp())
