@@ -26,14 +26,50 @@ groups:
         annotations:
           summary: "{{ $value }} servers of {{ $labels.service }} have crashed or fallen silent"
 
+      # Faults leave out declared exceptions and callers' mistakes. Centers of release 0.3 lack that
+      # metric, so all errors count until one center has it.
       - alert: LibevrpcServiceErrors
         expr: >
-          max by (job, service) (avg_over_time(libevrpc_center_service_errors_per_second[5m]))
+          (
+            max by (job, service) (avg_over_time(libevrpc_center_service_faults_per_second[5m]))
+            or max by (job, service) (avg_over_time(libevrpc_center_service_errors_per_second[5m]))
+          )
           > 0.05 * max by (job, service) (avg_over_time(libevrpc_center_service_calls_per_second[5m]))
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "More than 5 % of the calls of {{ $labels.service }} fail"
+
+      - alert: LibevrpcServerStuck
+        expr: libevrpc_server_calls_stuck > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} calls are stuck on {{ $labels.instance }}"
+
+      # The server computes this instant from the certificate's period, and also logs a warning then.
+      - alert: LibevrpcCertificateExpiring
+        expr: >
+          min by (job, instance) (libevrpc_server_certificate_warning_timestamp_seconds) <= time()
+          and min by (job, instance) (libevrpc_server_certificate_expiry_timestamp_seconds) > time()
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} is near its end; renew it"
+
+      # An expired certificate also fails the scrape, so a target that is down keeps its last value.
+      - alert: LibevrpcCertificateExpired
+        expr: >
+          min by (job, instance) (
+            libevrpc_server_certificate_expiry_timestamp_seconds
+            or (
+              last_over_time(libevrpc_server_certificate_expiry_timestamp_seconds[1d])
+              and on (job, instance) up == 0
+            )
+          ) <= time()
+        labels: {severity: critical}
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} has expired, so clients cannot connect; renew it"
 
       - alert: LibevrpcNoLeader
         expr: max by (job) (libevrpc_center_leader) == 0
