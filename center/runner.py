@@ -392,7 +392,8 @@ class Runner:
         )
         service = CenterService(self.snapshot, self._polls, self, self._figures, settings=settings)
         server.add_service(service, inline=True)
-        server.add_service({"Figures": self._overview.answer}, OVERVIEW, inline=True)
+        handlers = {"Figures": self._overview.answer, "Trouble": self._overview.answer_trouble}
+        server.add_service(handlers, OVERVIEW, inline=True)
         if has_http:
             server.pages.remove(["/health"])
             server.pages.add("/health", self._health, public=True)

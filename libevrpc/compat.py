@@ -166,6 +166,23 @@ class Rule(Enum):
         "Limit your concurrent calls yourself if you rely on that error",
         edition="0.4",
     )
+    STOPS_AFTER_LIFESPAN = Difference(
+        "Server",
+        "A lifespan ends before its server, as when a task of its task group fails",
+        "The server [drains and stops](server.md#a-process-that-cannot-serve), and `run` raises",
+        "The server logs an error, and goes on without the lifespan",
+        "Catch the errors of background tasks that the server can do without",
+        edition="0.4",
+    )
+    OWN_REFUSALS_ARE_INTERNAL = Difference(
+        "Server",
+        "A handler does not catch the refusal of its own call's arguments, token or method name",
+        "Its caller [gets INTERNAL](errors.md#errors-of-nested-calls), which counts against this"
+        " server",
+        "Its caller gets the refusal, as if its own call were wrong",
+        "To pass a refusal on, declare an exception, or raise a new `RpcError`",
+        edition="0.4",
+    )
 
     # -- edition 0.2 --------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import IntEnum
-from typing import Self
+from typing import Any, Self
 
 __all__ = [
     "ConfigError",
@@ -31,6 +31,11 @@ __all__ = [
 
 ERROR_TEXT_BYTES_MAX = 4096
 """Longest error text that is sent, in bytes of UTF-8; longer ones are cut."""
+DECLARED_FIELD = "error-type"
+"""The key in `RpcError.details` that names a declared exception."""
+ORIGIN_FIELD = "evrpc-origin"
+"""The metadata that carries `RpcError.origin` in PRPC and gRPC."""
+ORIGIN_CHARS_MAX = 512
 
 
 class StatusCode(IntEnum):
@@ -185,6 +190,16 @@ class RpcError(EvrpcError):
         details: string metadata that the server sends with the error.
     """
 
+    origin: str = ""
+    """Where the failure began, if the called handler has made calls of its own.
+
+    It is the `Service.method` of the deepest call that failed, or that a handler was waiting for at
+    the deadline. It is empty if the called method has failed by itself.
+    """
+
+    hop: Any = None
+    """The `Hop` of the call of this process that has failed with this error. Not for users."""
+
     grpc_code: StatusCode | None = None
     """For the library's own errors: the status that gRPC prescribes, where that is not `code`.
 
@@ -215,7 +230,13 @@ class RpcError(EvrpcError):
         sent = (details or {}).get("grpc-status", "")
         if sent.isdecimal() and len(sent) <= 2 and 0 < int(sent) <= StatusCode.UNAUTHENTICATED:
             code = StatusCode(int(sent))
-        return cls(code, text, errno=errno, details=details)
+        if details is None or ORIGIN_FIELD not in details:
+            return cls(code, text, errno=errno, details=details)
+        others = dict(details)
+        origin = others.pop(ORIGIN_FIELD)
+        error = cls(code, text, errno=errno, details=others)
+        error.origin = origin[:ORIGIN_CHARS_MAX]
+        return error
 
     def over_grpc(self, code: StatusCode) -> Self:
         """Set `grpc_code` by the table in gRPC's "statuscodes", and return the error.

@@ -14,9 +14,16 @@ from center.core.members import SERVERS_MAX
 from center.monitoring.pacing import paced
 from center.monitoring.recent import Recent
 from libevrpc.clock import monotonic_s
+from libevrpc.cluster.findings import DIGEST_BYTES_MAX
 from libevrpc.cluster.reporting import ReportPolicy
 from libevrpc.cluster.usage import RecentCalls, Usage
-from libevrpc.gen.center_pb2 import FiguresResponse, ReportRequest, ServiceSums, StatusResponse
+from libevrpc.gen.center_pb2 import (
+    Digest,
+    FiguresResponse,
+    ReportRequest,
+    ServiceSums,
+    StatusResponse,
+)
 
 EXCHANGE_S = 2.0
 """How often a center asks the others for their figures. The leader asks twice as often."""
@@ -79,6 +86,8 @@ class Figures:
             report.ClearField("recent_calls")
         for name in _NO_FIGURES:
             report.ClearField(name)
+        if len(report.digest) > DIGEST_BYTES_MAX:
+            report.ClearField("digest")
         report.DiscardUnknownFields()
         self._own[address] = monotonic_s(), report.SerializeToString()
 
@@ -185,6 +194,24 @@ def rates_in(report: ReportRequest | None, services: int) -> list[float]:
         return []
     rates = report.service_rates[:] or [report.qps, 0.0]  # an earlier version has only that
     return rates if len(rates) == 2 * services and math.isfinite(sum(rates)) else []
+
+
+def digest_in(report: ReportRequest | None) -> Digest | None:
+    """Return the digest of a report; None if it is invalid, or missing as in one of 0.3.0."""
+    try:
+        digest = Digest.FromString(b"" if report is None else report.digest)
+    except DecodeError:
+        return None
+    return digest if SPAN_MIN_S <= digest.span_s < math.inf else None
+
+
+def recent_calls_in(report: ReportRequest | None, services: int) -> list[RecentCalls]:
+    """Return the recent calls of each service; none if they do not fit the map."""
+    numbers = [] if report is None else report.recent_calls[:]
+    starts = range(0, len(numbers), RECENT_NUMBERS)
+    if len(numbers) != RECENT_NUMBERS * services:
+        return []
+    return [RecentCalls(*numbers[at : at + RECENT_NUMBERS]) for at in starts]
 
 
 def _decoded(encoded: bytes) -> ReportRequest | None:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl
 
 from center.core.events import NodeStatus
 from center.core.messages import State
 from center.monitoring.charts import POINTS
-from center.monitoring.figures import RECENT_NUMBERS
+from center.monitoring.figures import digest_in, recent_calls_in
 from center.monitoring.history import History
 from center.monitoring.overview import Overview, Reasons, ServiceSummary
 from center.monitoring.rows import (
@@ -25,6 +25,8 @@ from center.monitoring.rows import (
     services_of,
     state_of,
 )
+from center.monitoring.service_map import arrows_of, map_table, service_url
+from center.monitoring.trouble import Trouble
 from center.serving.long_polls import WaitingClients
 from center.serving.served_snapshot import ServedSnapshot
 from libevrpc.balancing.tags import FIXED_WEIGHT, own_tags, share_of
@@ -39,11 +41,18 @@ from libevrpc.protocols.http.report import Bar, Chart, Report, Table, render
 __all__ = ["ClusterView"]
 
 _ESTIMATED = "Ages are upper bounds; the leader's page has the exact ones."
-_SERVICE_COLUMNS = "service state up drained not_ready lost stopped calls_per_s errors_per_s"
-_CHARTS = "The charts show the last three minutes."
+_SERVICE_COLUMNS = (
+    "service state up drained not_ready lost stopped calls_per_s errors_per_s faults_percent"
+)
+_CHARTS = (
+    "The charts show the last three minutes. Errors include declared exceptions and callers'"
+    " mistakes. Faults, of the last minute, do not."
+)
 _CLIENTS_HERE = '"Clients here" counts those that watch this service through this center.'
 _DEPARTED = "STOPPED: it left on purpose. LOST: it crashed, or no longer reports."
-_RECENT_COLUMNS = "address calls errors_percent mean_ms p99_below_ms waiting in_flight canary tags"
+_RECENT_COLUMNS = (
+    "address calls errors_percent mean_ms p99_below_ms waiting in_flight canary tags faults_percent"
+)
 _RECENT = (
     "This service's calls of the last minute. The mean is exact; p99 is a coarse upper bound."
     " Waiting and in flight are the server's calls now, of all its services."
@@ -73,7 +82,8 @@ class ClusterView:
         self._xds_streams = xds_streams
         self._status, self._map, self._overview = status, snapshot.map, overview
         self._clients, self._refused = clients.polls(), clients.refused
-        self._services = overview.services(snapshot.map)
+        self._survey = overview.survey(snapshot.map)
+        self._services = self._survey.services
         # Followers hear little of each other, so the leader's list counts.
         self._live = snapshot.map.centers if snapshot.map and status.leader else ()
 
@@ -117,6 +127,7 @@ class ClusterView:
         for name, text, values in (
             ("calls_per_second", "Of all servers", {(n,): each.calls for n, each in services}),
             ("errors_per_second", "Of all servers", {(n,): each.errors for n, each in services}),
+            ("faults_per_second", "Of all servers", {(n,): each.faults for n, each in services}),
             ("clients", "Clients that wait here", {(n,): waiting[n] for n in self._services}),
         ):
             yield Metric("gauge", f"center_service_{name}", text, ("service",), values)
@@ -142,6 +153,9 @@ class ClusterView:
     def report(self, history: History, key: str) -> Report:
         """Return the page of the cluster, with the owners of `key` unless it is empty."""
         status = self._status
+        trouble = self._survey.trouble()
+        troubled = {each.service for each in trouble if each.service}
+        traffic = {name: each.recent for name, each in self._services.items()}
         facts = {
             "state": status.state.name,
             "leader": status.leader,
@@ -158,7 +172,9 @@ class ClusterView:
         if self._xds_streams is not None:
             here += f" {self._xds_streams} streams of xDS clients are open besides."
         tables = (
-            self._service_table("services", self._services),
+            self._trouble_table(trouble),
+            map_table(arrows_of(self._survey.digests), traffic, troubled),
+            self._service_table("services", self._services, troubled),
             self._centers(),
             Table(
                 "servers",
@@ -183,19 +199,35 @@ class ClusterView:
         )
         return Report(f"Cluster, seen by center {status.id}", facts, tables)
 
-    def _service_table(self, title: str, names: Iterable[str]) -> Table:
-        """Return a row for each service; those without a server that is up come first, in red."""
-        ordered = sorted(names, key=lambda name: (self._services[name].state == UP, name))
+    def _trouble_table(self, trouble: Sequence[Trouble]) -> Table:
+        note = "The causes come first." if trouble else "None in the last minute."
+        if (silent := len(self._status.servers) - len(self._survey.digests)) > 0:
+            note += (
+                f" Servers that send no findings, as those of earlier releases: {silent}."
+                " Only their callers can name them."
+            )
+        rows = [(*each[:-1], each.page.removeprefix("//")) for each in trouble]
+        links = {each.page.removeprefix("//"): each.page for each in trouble}
+        links |= {e.server: e.page for e in trouble if e.page.startswith(f"//{e.server}/")}
+        links |= {e.service: service_url(e.service) for e in trouble if e.service in self._services}
+        alarms = {each.service for each in trouble}
+        return Table("trouble", "service server kind text page", rows, note, links, alarms=alarms)
+
+    def _service_table(
+        self, title: str, names: Collection[str], troubled: Collection[str]
+    ) -> Table:
+        """Return a row for each service; those that are down or in trouble come first, in red."""
+        down = {name for name in names if self._services[name].state != UP}
+        ordered = sorted(names, key=lambda name: (name not in down, name not in troubled, name))
         rows = [self._service_row(name, self._services[name]) for name in ordered]
-        links = {name: f"service?{urlencode({'name': name})}" for name in ordered}
-        down = {name for name in ordered if self._services[name].state != UP}
+        links = {name: service_url(name) for name in ordered}
         missing = [
             f"The rates lack the servers that report to center {center}: {reason}."
             for center, reason in self._overview.missing.items()
             if center in self._live  # else they report to another one by now
         ]
         note = " ".join([_CHARTS, *missing])
-        return Table(title, _SERVICE_COLUMNS, rows, note, links, alarms=down)
+        return Table(title, _SERVICE_COLUMNS, rows, note, links, alarms={*down, *troubled})
 
     def _service_row(self, name: str, summary: ServiceSummary) -> tuple[Any, ...]:
         up, calls, errors = self._overview.charts.of(name)
@@ -210,6 +242,7 @@ class ClusterView:
             servers[STOPPED],
             Chart(round(summary.calls, 1), calls, POINTS),
             Chart(round(summary.errors, 1), errors, POINTS),
+            summary.recent.faults_percent,
         )
 
     def _server_row(self, entry: ServerEntry) -> tuple[Any, ...]:
@@ -303,8 +336,10 @@ class ClusterView:
             "virtual_nodes": len(slots or ()),
             "clients_here": sum(each.service == name for each in self._clients),
         }
-        summary = self._service_table("service", [name])
+        trouble = [each for each in self._survey.trouble() if each.service == name]
+        summary = self._service_table("service", [name], [name] if trouble else [])
         tables = (
+            *([self._trouble_table(trouble)] if trouble else []),
             replace(summary, note=f"{_CLIENTS_HERE} {summary.note}"),
             Table(
                 "servers",
@@ -344,10 +379,13 @@ class ClusterView:
         figures = self._overview.figures.of(entry.address)
         recent = waiting = in_flight = None
         if figures is not None:
-            recent = _recent_calls(figures.recent_calls, entry.services, service)
+            by_service = recent_calls_in(figures, len(entry.services))
+            recent = dict(zip(entry.services, by_service, strict=False)).get(service)
             waiting = figures.waiting if figures.HasField("waiting") else None
             in_flight = figures.in_flight if figures.memory_bytes else None
         calls, errors, *latencies_us = recent or RecentCalls()
+        digest = digest_in(figures)
+        faults = None if digest is None else min(calls, digest.faults.get(service, 0))
         share = _share_percent(entry)
         return (
             entry.address,
@@ -358,15 +396,8 @@ class ClusterView:
             in_flight,
             f"share {share:g} %" if share else None,
             own_tags(entry.tags),
+            round(100.0 * faults / calls, 2) if calls and faults is not None else None,
         )
-
-
-def _recent_calls(numbers: Sequence[int], services: Sequence[str], name: str) -> RecentCalls | None:
-    """Return one service's part of a report's `recent_calls`, unless they do not fit the map."""
-    if name not in services or len(numbers) != RECENT_NUMBERS * len(services):
-        return None
-    first = RECENT_NUMBERS * services.index(name)
-    return RecentCalls(*numbers[first : first + RECENT_NUMBERS])
 
 
 def _share_percent(entry: ServerEntry) -> float | None:

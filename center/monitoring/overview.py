@@ -21,9 +21,20 @@ from center.core.messages import State
 from center.monitoring.charts import Charts
 from center.monitoring.departures import Departed, Departures
 from center.monitoring.exchange import ASK_S, Exchange
-from center.monitoring.figures import EXCHANGE_S, Figures, rates_in
+from center.monitoring.figures import EXCHANGE_S, Figures, digest_in, rates_in, recent_calls_in
 from center.monitoring.pacing import paced
-from center.monitoring.rows import LEFT, LOST, STATES, STOPPED, RowChange, services_of, state_of
+from center.monitoring.rows import (
+    LEFT,
+    LOST,
+    STATES,
+    STOPPED,
+    SUSPECT,
+    RowChange,
+    services_of,
+    state_of,
+)
+from center.monitoring.service_map import Digested, Traffic
+from center.monitoring.trouble import Trouble, find_trouble
 from center.monitoring.weight_log import WeightLog
 from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import RpcError, ServerController, StatusCode
@@ -61,16 +72,59 @@ class ServiceSummary:
     Attributes:
         servers: how many have each of the STATES.
         calls, errors: a second, of the servers whose figures are known.
+        faults: those of the errors that count against the servers.
+        recent: its calls of the last minute, at the servers that send a digest.
     """
 
     servers: Counter[str] = field(default_factory=Counter)
     calls: float = 0.0
     errors: float = 0.0
+    faults: float = 0.0
+    recent: Traffic = field(default_factory=Traffic)
 
     @property
     def state(self) -> str:
         """See STATES."""
         return next(filter(self.servers.get, STATES))
+
+
+class Survey(NamedTuple):
+    """All services at one moment, and the servers that send a digest."""
+
+    services: dict[str, ServiceSummary]
+    digests: list[Digested]
+
+    def trouble(self) -> list[Trouble]:
+        """Return what is wrong."""
+        down = [name for name, each in self.services.items() if each.state in (SUSPECT, LOST)]
+        return find_trouble(self.digests, down)
+
+    def add_server(self, entry: ServerEntry, report: center_pb2.ReportRequest | None) -> None:
+        """Add a server of the map, with its newest figures."""
+        state = state_of(entry)
+        summaries = []
+        for name in services_of(entry):
+            summary = self.services.get(name) or self.services.setdefault(name, ServiceSummary())
+            summary.servers[state] += 1
+            summaries.append(summary)
+        rates = rates_in(report, len(entry.services))
+        digest = digest_in(report)
+        # A server of 0.3.0 counts its faults only for all services together, and an older one none.
+        share = min(1.0, report.faults / report.errors) if report and report.errors else 1.0
+        for summary, calls, errors in zip(summaries, rates[0::2], rates[1::2], strict=False):
+            summary.calls += calls
+            summary.errors += errors
+            summary.faults += errors * share if digest is None else 0.0
+        if digest is None:
+            return
+        self.digests.append(Digested(entry, digest))
+        span_s, faults = digest.span_s, digest.faults
+        recent = recent_calls_in(report, len(entry.services))
+        for name, summary, each in zip(entry.services, summaries, recent, strict=False):
+            failed = faults.get(name, 0) if faults else 0
+            timed = each.calls if each.mean_us else 0
+            summary.faults += failed / span_s
+            summary.recent.add(span_s, each.calls, failed, timed, timed * each.mean_us / 1e6)
 
 
 class Overview:
@@ -102,6 +156,7 @@ class Overview:
         self._of_leader = 0, center_pb2.FiguresResponse()  # its id and its last answer
         self._asked_s = -math.inf
         self._answers = SerialThread("center-figures")
+        self._trouble_answers = SerialThread("center-trouble")  # the weights wait for the others
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="center-overview", daemon=True)
 
@@ -132,19 +187,13 @@ class Overview:
         """Take the changes between two maps that have followed each other here."""
         self.departures.note(changes, monotonic_s())
 
-    def services(self, served: MapState | None) -> dict[str, ServiceSummary]:
+    def survey(self, served: MapState | None) -> Survey:
         """Return the services of a map, and those that have lost their servers."""
-        found: dict[str, ServiceSummary] = {}
+        found = Survey({}, [])
         for entry in paced(served.rows.copy().values()) if served is not None else ():
-            state, rates = state_of(entry), self.rates_of(entry)
-            for service in services_of(entry):
-                summary = found.get(service) or found.setdefault(service, ServiceSummary())
-                calls, errors = rates.get(service, (0.0, 0.0))
-                summary.servers[state] += 1
-                summary.calls += calls
-                summary.errors += errors
+            found.add_server(entry, self.figures.of(entry.address))
         for (service, _), departed in paced(self.departures.copy().items()):
-            found.setdefault(service, ServiceSummary()).servers[departed.state] += 1
+            found.services.setdefault(service, ServiceSummary()).servers[departed.state] += 1
         return found
 
     def rates_of(self, entry: ServerEntry) -> Mapping[str, tuple[float, float]]:
@@ -152,6 +201,19 @@ class Overview:
         if not (rates := rates_in(self.figures.of(entry.address), len(entry.services))):
             return {}
         return {name: (rates[2 * at], rates[2 * at + 1]) for at, name in enumerate(entry.services)}
+
+    def answer_trouble(self, request: object, controller: ServerController) -> None:
+        """Handle `Trouble`, on another thread."""
+        if self._trouble_answers.waiting >= ANSWERS_WAITING_MAX:
+            raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many requests for the trouble")
+
+        def reply() -> None:
+            rows = self.survey(self._snapshot().map).trouble()
+            views = [center_pb2.TroubleView(**each._asdict()) for each in rows]
+            deferred.reply(center_pb2.TroubleResponse(rows=views))
+
+        deferred = controller.defer()
+        self._trouble_answers.run(reply)
 
     # -- for the other centers ------------------------------------------------------------
 

@@ -27,6 +27,7 @@ from libevrpc.encoding.typed.builder import check_hint
 from libevrpc.encoding.typed.codec import JSON, Codec
 from libevrpc.encoding.typed.places import IMPORT_IT
 from libevrpc.errors import (
+    DECLARED_FIELD,
     Errno,
     EvrpcError,
     RpcError,
@@ -37,7 +38,7 @@ from libevrpc.observe.failures import get_logger
 
 log = get_logger(__name__)
 
-NAME_KEY = "error-type"
+NAME_KEY = DECLARED_FIELD
 FIELDS_KEY = "error-fields"
 """The keys in `RpcError.details`. The fields are a JSON object in ASCII, as gRPC's trailers are."""
 STATE_KEY = "error-state"

@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from threading import get_ident
 from typing import Any
 
+from libevrpc.call.nested import Hop
 from libevrpc.errors import RpcError
 from libevrpc.system import system
 
@@ -59,12 +60,15 @@ class CallScope:
     Attributes:
         call: the `ServerCall`; None once the handler has returned and no deferred reply is pending.
         thread: the only thread whose calls inherit anything; 0: any. See `confined_to_thread`.
+        awaited: the `CallOptions` of the calls that the handler may be waiting for, the oldest
+            first, each with its latest `ClientCall`, or with its start while it has no server.
     """
 
     __slots__ = ("__dict__", "call")
 
     call: Any
     thread = 0
+    awaited: dict[Any, Any] | None = None
     _cancelled: tuple[RpcError, bool] | None = None
 
     def inherited(self) -> tuple[float | None, Mapping[str, str]]:
@@ -75,6 +79,15 @@ class CallScope:
         # A caller reports an expiry before the server's own deadline if its request was slow.
         deadline_s = call.arrived_s if call.expired_at_caller else call.deadline_s
         return deadline_s if follows else None, call.request.user_fields or {}
+
+    def awaited_hop(self) -> Hop | None:
+        """Return the call that the handler has been waiting for longest, if any."""
+        for options, call in (self.awaited or {}).copy().items():
+            names = options.spec.service, options.spec.method
+            if isinstance(call, float):
+                return Hop(*names, "", call)
+            return Hop(*names, call.endpoint.address, call.started_s, call.origin)
+        return None
 
     @property
     def _hooks(self) -> dict[CancelHook, bool]:

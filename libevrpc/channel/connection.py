@@ -23,7 +23,7 @@ from libevrpc.channel.pending import (
 from libevrpc.channel.shared_reader import SharedReader
 from libevrpc.channel.unanswered import Unanswered
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import Errno
+from libevrpc.errors import ORIGIN_CHARS_MAX, Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.net.dialer import DialOptions, Outcome
@@ -32,6 +32,7 @@ from libevrpc.net.pieces import LONG_BYTES
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.engine import ClientEngine, Oneway
 from libevrpc.protocols.events import (
+    Awaiting,
     Broken,
     Event,
     GoAway,
@@ -337,6 +338,8 @@ class Connection(ConnectionState):
                 if call is not None and not (call.stays or call.pinned or call.hedged):
                     move = partial(self._binding.act, self._engine.move, event)
                     self._loop.post(partial(self.on_idle, event, move))
+            case Awaiting(call_id, origin) if call := self.pending.calls.get(call_id):
+                call.origin = origin[:ORIGIN_CHARS_MAX]
             case MessagesLost(reason):
                 self._unanswered.report_loss(reason)
             case Unauthenticated(text):

@@ -152,6 +152,7 @@ class ClientCall:
         in_broadcast: it is a call of a broadcast, which the background loop drives for its caller.
         unplaced: it waits for a place, or has ended in that wait.
         unplaced_s: how long it has waited for the place that it now has.
+        origin: the call that its handler is waiting for, by the server's latest `Awaiting`.
     """
 
     correlation_id: int
@@ -180,6 +181,7 @@ class ClientCall:
     in_broadcast: bool = False
     unplaced: bool = False
     unplaced_s: float = 0.0
+    origin: str = ""
 
     @property
     def is_blocking(self) -> bool:

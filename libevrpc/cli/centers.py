@@ -6,8 +6,9 @@ import argparse
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import TypeVar
+from urllib.parse import urljoin
 
-from libevrpc import RpcClient, Stub
+from libevrpc import ClientController, RpcClient, Stub
 from libevrpc.cli.arguments import client_settings, open_client
 from libevrpc.cli.output import ExitStatus, status_of_error
 from libevrpc.cluster.clustermap import ClusterMap
@@ -20,23 +21,25 @@ from libevrpc.registry.targets import Target
 OTHERS_S = 1.0
 """Wait for the other centers without `--timeout`: they only complete the answer of the first."""
 _CENTER = center_pb2.DESCRIPTOR.services_by_name["Center"]
+_OVERVIEW = center_pb2.DESCRIPTOR.services_by_name["CenterOverview"]
 Answer = TypeVar("Answer")
 
 
-def ask_status(target: Target, given: argparse.Namespace) -> center_pb2.StatusResponse:
-    """Return the status of the first center that answers.
+def ask_status(target: Target, given: argparse.Namespace) -> tuple[center_pb2.StatusResponse, str]:
+    """Return the status of the first center that answers, and the address that it was asked at.
 
     Raises:
         RpcError: none answered; the text has the error of each.
     """
+    controller = ClientController()
 
     def ask(center: Stub) -> center_pb2.StatusResponse:
-        status: center_pb2.StatusResponse = center.Status(
-            center_pb2.StatusRequest(), idempotent=True
-        )
+        request = center_pb2.StatusRequest()
+        status: center_pb2.StatusResponse
+        status = center.Status(request, idempotent=True, controller=controller)
         return status
 
-    return _ask_first(target, given, ask)
+    return _ask_first(target, given, ask), controller.peer
 
 
 def ask_centers(target: Target, given: argparse.Namespace) -> center_pb2.CentersResponse:
@@ -73,6 +76,20 @@ def ask_others(
             with suppress(RpcError):
                 answers.append(future.result())
     return answers
+
+
+def ask_trouble(addresses: Sequence[str], given: argparse.Namespace) -> list[dict[str, str]] | None:
+    """Return the trouble by the first of these centers that knows it; those of 0.3.0 do not."""
+    scheme = "http" if registry_tls_mode(client_settings(given)) == "off" else "https"
+    for address in addresses:
+        with suppress(RpcError), _open_center(address, given, given.timeout) as client:
+            answer = client.stub(_OVERVIEW).Trouble(center_pb2.TroubleRequest())
+            return [
+                {name: getattr(row, name) for name in ("service", "server", "kind", "text")}
+                | {"page": urljoin(f"{scheme}://{address}/", row.page)}
+                for row in answer.rows
+            ]
+    return None
 
 
 def ask_map(target: Target, given: argparse.Namespace) -> ClusterMap:

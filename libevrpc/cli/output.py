@@ -58,13 +58,17 @@ def print_error(error: EvrpcError | KeyboardInterrupt, as_json: bool) -> None:
             code, text = StatusCode.INTERNAL, str(error)
     if errno is None:
         errno = errno_of(code)
+    origin = error.origin if isinstance(error, RpcError) else ""
     if as_json:
-        print(json.dumps({"error": {"code": code.name, "errno": errno, "text": text}}))
+        fields = {"code": code.name, "errno": errno, "text": text}
+        print(json.dumps({"error": fields | {"origin": origin} if origin else fields}))
         return
     line = " ".join(text.split())
     if isinstance(error, RpcError):
         line = f"{code.name} ({error.errno}): {line}"
     print_line(f"libevrpc: {line}", sys.stderr)
+    if origin:
+        print_line(f"libevrpc: the failure began in a nested call of {origin}", sys.stderr)
 
 
 def replace_unencodable() -> None:

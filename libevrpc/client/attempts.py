@@ -23,7 +23,9 @@ from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
+from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.retry import FailureKind, Retry, kind_of
+from libevrpc.call.nested import Dependency, Hop, is_refusal
 from libevrpc.call.stream import ClientStream
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
@@ -57,6 +59,8 @@ _RECALLED_RETRY_S = 0.2
 """The mean pause of a recalled call after a try that no server has taken."""
 _MOVES_MAX = 4
 """How often a call goes to an idle process, which another call may reach first each time."""
+_STREAM_FAULTS = StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS
+"""The faults of a stream that has begun. A deadline or a stop of its server is its usual end."""
 _SENT = Reply(0, 0, "", b"")
 """The end of a one-way call."""
 
@@ -123,6 +127,8 @@ class Attempts:
         self._extras: RequestExtras | None = None
         self._log: ClientCallLog | None = None
         self._endpoint: Endpoint | None = None  # of the latest try
+        if options.awaited is not None:
+            options.awaited[options] = now_s
         may_be_too_long = len(payload) > options.settings.request_bytes_max
         if options.needs_attempts or may_be_too_long or oneway or stream:
             self._prepare()
@@ -231,6 +237,8 @@ class Attempts:
         call.started_s = now_s
         call.dialled = not is_open
         call.on_headers = options.on_headers
+        if options.awaited is not None and options in options.awaited:  # unless it is cancelled
+            options.awaited[options] = call
         timeout_ms = options.timeout_ms
         if now_s != self.started_s:
             timeout_ms = max(1, math.ceil((self.deadline_s - now_s) * 1000.0))
@@ -326,6 +334,8 @@ class Attempts:
             self.abandon(call, now_s)
             return Retry(0.0)
         error = RpcError.from_errno(failure.errno, failure.text)
+        if call.origin and failure.errno == Errno.TIMED_OUT:
+            error.origin = call.origin
         if failure.errno == Errno.BAD_RESPONSE:  # the peer does not keep to the protocol
             error.over_grpc(StatusCode.UNAVAILABLE)
         broken = error.code is StatusCode.UNAVAILABLE
@@ -571,6 +581,8 @@ class Attempts:
         if reply is _SENT:
             if self._log is not None:
                 self._log.on_no_reply("")
+            if options.dependency is not None:
+                self._count_nested(options.dependency, now_s)
             return None
         try:
             if parse_error is not None:
@@ -586,6 +598,8 @@ class Attempts:
             raise self.fail(error.over_grpc(exc.grpc_code or error.code), now_s) from None
         if options.controller is not None or options.settings.intercepted:
             self._note_end(reply, now_s)
+        if options.dependency is not None:
+            self._count_nested(options.dependency, now_s)
         if self._log is not None:
             sized = isinstance(payload, bytes)  # TinyRPC's payloads have no length
             self._log.on_reply(len(payload) + len(reply.attachment) if sized else None)
@@ -593,12 +607,47 @@ class Attempts:
 
     def fail(self, error: RpcError, now_s: float) -> RpcError:
         """End the call with an error, and return the error as the caller gets it."""
+        options = self.options
         if self._is_cut_short(error, now_s) and _INHERITED not in error.text:
             error = _with_text(error, error.text + _INHERITED)
+        elif self._endpoint is None:  # other calls may have the same error, as of a registry
+            error = copy(error)
+        address = "" if self._endpoint is None else self._endpoint.address
+        spec = options.spec
+        error.hop = Hop(spec.service, spec.method, address, self.started_s, error.origin)
+        if options.dependency is not None:
+            self._count_nested(options.dependency, now_s)
+            self._count_failure(options.dependency, error, now_s)
         if self._log is not None:
             self._log.on_reply(error)
         self._note_end(error, now_s)
         return error
+
+    def _count_nested(self, dependency: Dependency, now_s: float) -> None:
+        """Count the end of a handler's call."""
+        options = self.options
+        if options.awaited is not None:
+            options.awaited.pop(options, None)
+        if self.oneway or self.stream is not None:
+            dependency.untimed += 1
+        else:
+            dependency.latency.add(now_s - self.started_s)
+
+    def _count_failure(self, dependency: Dependency, error: RpcError, now_s: float) -> None:
+        """Count a handler's failed call as an error if that needs an operator's attention."""
+        code = error.code
+        scope = self.options.scope
+        is_refused = is_refusal(error)
+        if self.stream is not None and self.stream.connected and not is_refused:
+            counts = code in _STREAM_FAULTS
+        elif self._is_expiry(error, now_s):
+            code = StatusCode.DEADLINE_EXCEEDED
+            served = scope.call if scope is not None and self.options.own_timeout_s else None
+            counts = served is None or error.hop.had_time(served.arrived_s, served.deadline_s)
+        else:  # `Escapes` counts refused arguments, unless the handler expects them
+            counts = is_fault(error) or (is_refused and code is not StatusCode.INVALID_ARGUMENT)
+        if counts:
+            dependency.add_failure(error.hop, code, is_refused)
 
     def _note_end(self, outcome: Reply | RpcError, now_s: float) -> None:
         options = self.options

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
+from typing import Any
 
 from libevrpc.call.interception import Chain
+from libevrpc.call.nested import Dependency
 from libevrpc.call.scope import CallScope
 from libevrpc.client.connectivity import Connectivity
 from libevrpc.client.controller import (
@@ -96,6 +98,8 @@ class CallOptions:
         on_headers: gets the initial metadata of a call without a stream, if the spec reports it.
         waits_for: the call is sent only once this is ready, and stays while no server takes it.
         in_broadcast: it is one of the calls of a broadcast.
+        dependency: counts the call, if a handler makes it.
+        awaited: has the call until its end, if that handler may wait for it; see `CallScope`.
     """
 
     spec: MethodSpec
@@ -116,6 +120,8 @@ class CallOptions:
     on_headers: Callable[[Mapping[str, str]], object] | None = None
     waits_for: Connectivity | None = None
     in_broadcast: bool = False
+    dependency: Dependency | None = None
+    awaited: dict[Any, Any] | None = None
 
     @classmethod
     def defaults(
@@ -242,13 +248,18 @@ def parse_options(
 
 
 def _inherit(options: CallOptions, scope: CallScope, oneway: bool) -> None:
-    """Add the metadata and the deadline of the call that the calling handler serves."""
+    """Link a call to the one that the calling handler serves; add its metadata and deadline."""
+    if (served := scope.call) is None:
+        return
+    options.dependency = served.entry.dependencies[options.spec.service]
     settings = options.settings
     deadline_s, fields = scope.inherited()
-    passed = {name: fields[name] for name in settings.pass_metadata if name in fields}
-    if passed:
+    if fields and (passed := {n: fields[n] for n in settings.pass_metadata if n in fields}):
         options.metadata = passed | (options.metadata or {})
-    if deadline_s is None or oneway or not settings.pass_deadline:
+    if deadline_s is None or oneway:
+        return
+    options.awaited = scope.__dict__.setdefault("awaited", {})  # atomic
+    if not settings.pass_deadline:
         return
     options.scope = scope
     left_s = deadline_s - monotonic_s()

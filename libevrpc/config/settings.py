@@ -293,6 +293,19 @@ class ServerSettings(Settings):
     )
     decoded_bytes_max: int = rules.decoded_bytes()
     edition: str = rules.edition()
+    stuck_s: float = rules.span(
+        0.0,
+        "time after which a process fails its probes, and a child process is replaced, if all its"
+        " workers have outlived their deadlines or its asyncio loop is blocked. One stalled"
+        " database can then take out every server. 0 means never",
+        0.0,
+    )
+    process_memory_bytes_max: int = rules.setting(
+        0,
+        "with several processes, the resident memory above which a process is replaced, without a"
+        " failed call. 0 means no limit",
+        0,
+    )
 
     def check_together(self) -> None:
         """See `Settings.check_together`. Not for users."""

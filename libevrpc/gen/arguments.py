@@ -118,6 +118,10 @@ class ServerArguments(TypedDict, total=False):
     """Maximum memory that the values of one received message of a typed service may take."""
     edition: str | None
     """Set of rules and defaults. A new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
+    stuck_s: float | None
+    """Time after which a process fails its probes, and a child process is replaced, if all its workers have outlived their deadlines or its asyncio loop is blocked. One stalled database can then take out every server. 0 means never."""
+    process_memory_bytes_max: int | None
+    """With several processes, the resident memory above which a process is replaced, without a failed call. 0 means no limit."""
 
 
 class ClientArguments(TypedDict, total=False):

@@ -39,7 +39,7 @@ class PlacesResponse(_message.Message):
     def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReportRequest(_message.Message):
-    __slots__ = ("address", "services", "load", "weight", "tags", "draining", "session", "cpu", "memory_bytes", "in_flight", "qps", "connections", "cluster_id", "epoch", "version", "host_load", "service_rates", "span_s", "successes", "errors", "faults", "waiting", "recent_calls", "unfinished")
+    __slots__ = ("address", "services", "load", "weight", "tags", "draining", "session", "cpu", "memory_bytes", "in_flight", "qps", "connections", "cluster_id", "epoch", "version", "host_load", "service_rates", "span_s", "successes", "errors", "faults", "waiting", "recent_calls", "unfinished", "digest")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     SERVICES_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class ReportRequest(_message.Message):
     WAITING_FIELD_NUMBER: _ClassVar[int]
     RECENT_CALLS_FIELD_NUMBER: _ClassVar[int]
     UNFINISHED_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
     address: str
     services: _containers.RepeatedScalarFieldContainer[str]
     load: float
@@ -88,7 +89,81 @@ class ReportRequest(_message.Message):
     waiting: int
     recent_calls: _containers.RepeatedScalarFieldContainer[int]
     unfinished: int
-    def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ..., span_s: _Optional[float] = ..., successes: _Optional[int] = ..., errors: _Optional[int] = ..., faults: _Optional[int] = ..., waiting: _Optional[int] = ..., recent_calls: _Optional[_Iterable[int]] = ..., unfinished: _Optional[int] = ...) -> None: ...
+    digest: bytes
+    def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ..., span_s: _Optional[float] = ..., successes: _Optional[int] = ..., errors: _Optional[int] = ..., faults: _Optional[int] = ..., waiting: _Optional[int] = ..., recent_calls: _Optional[_Iterable[int]] = ..., unfinished: _Optional[int] = ..., digest: _Optional[bytes] = ...) -> None: ...
+
+class Digest(_message.Message):
+    __slots__ = ("span_s", "faults", "dependencies", "findings", "slow", "quick")
+    class FaultsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    SPAN_S_FIELD_NUMBER: _ClassVar[int]
+    FAULTS_FIELD_NUMBER: _ClassVar[int]
+    DEPENDENCIES_FIELD_NUMBER: _ClassVar[int]
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
+    SLOW_FIELD_NUMBER: _ClassVar[int]
+    QUICK_FIELD_NUMBER: _ClassVar[int]
+    span_s: float
+    faults: _containers.ScalarMap[str, int]
+    dependencies: _containers.RepeatedCompositeFieldContainer[DependencyFigures]
+    findings: _containers.RepeatedCompositeFieldContainer[Finding]
+    slow: _containers.RepeatedCompositeFieldContainer[MethodSpeed]
+    quick: _containers.RepeatedCompositeFieldContainer[MethodSpeed]
+    def __init__(self, span_s: _Optional[float] = ..., faults: _Optional[_Mapping[str, int]] = ..., dependencies: _Optional[_Iterable[_Union[DependencyFigures, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., slow: _Optional[_Iterable[_Union[MethodSpeed, _Mapping]]] = ..., quick: _Optional[_Iterable[_Union[MethodSpeed, _Mapping]]] = ...) -> None: ...
+
+class DependencyFigures(_message.Message):
+    __slots__ = ("service", "target", "calls", "errors", "timed", "sum_s")
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    TARGET_FIELD_NUMBER: _ClassVar[int]
+    CALLS_FIELD_NUMBER: _ClassVar[int]
+    ERRORS_FIELD_NUMBER: _ClassVar[int]
+    TIMED_FIELD_NUMBER: _ClassVar[int]
+    SUM_S_FIELD_NUMBER: _ClassVar[int]
+    service: str
+    target: str
+    calls: int
+    errors: int
+    timed: int
+    sum_s: float
+    def __init__(self, service: _Optional[str] = ..., target: _Optional[str] = ..., calls: _Optional[int] = ..., errors: _Optional[int] = ..., timed: _Optional[int] = ..., sum_s: _Optional[float] = ...) -> None: ...
+
+class Finding(_message.Message):
+    __slots__ = ("kind", "service", "text", "share", "target", "addresses", "deeper")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    SHARE_FIELD_NUMBER: _ClassVar[int]
+    TARGET_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    DEEPER_FIELD_NUMBER: _ClassVar[int]
+    kind: str
+    service: str
+    text: str
+    share: float
+    target: str
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    deeper: str
+    def __init__(self, kind: _Optional[str] = ..., service: _Optional[str] = ..., text: _Optional[str] = ..., share: _Optional[float] = ..., target: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., deeper: _Optional[str] = ...) -> None: ...
+
+class MethodSpeed(_message.Message):
+    __slots__ = ("service", "method", "calls", "most_above_s", "most_below_s", "earlier_below_s")
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    METHOD_FIELD_NUMBER: _ClassVar[int]
+    CALLS_FIELD_NUMBER: _ClassVar[int]
+    MOST_ABOVE_S_FIELD_NUMBER: _ClassVar[int]
+    MOST_BELOW_S_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_BELOW_S_FIELD_NUMBER: _ClassVar[int]
+    service: str
+    method: str
+    calls: int
+    most_above_s: float
+    most_below_s: float
+    earlier_below_s: float
+    def __init__(self, service: _Optional[str] = ..., method: _Optional[str] = ..., calls: _Optional[int] = ..., most_above_s: _Optional[float] = ..., most_below_s: _Optional[float] = ..., earlier_below_s: _Optional[float] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
     __slots__ = ("not_ready", "centers", "places", "epoch", "in_map", "cluster_id", "version", "outdated")
@@ -199,6 +274,30 @@ class StatusResponse(_message.Message):
     map_epoch: int
     waiting: str
     def __init__(self, id: _Optional[int] = ..., state: _Optional[str] = ..., leader: _Optional[int] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., uptime_s: _Optional[float] = ..., cluster_id: _Optional[str] = ..., centers: _Optional[_Iterable[_Union[CenterView, _Mapping]]] = ..., servers: _Optional[_Iterable[_Union[ServerView, _Mapping]]] = ..., leads: _Optional[bool] = ..., map_epoch: _Optional[int] = ..., waiting: _Optional[str] = ...) -> None: ...
+
+class TroubleRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class TroubleResponse(_message.Message):
+    __slots__ = ("rows",)
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    rows: _containers.RepeatedCompositeFieldContainer[TroubleView]
+    def __init__(self, rows: _Optional[_Iterable[_Union[TroubleView, _Mapping]]] = ...) -> None: ...
+
+class TroubleView(_message.Message):
+    __slots__ = ("service", "server", "kind", "text", "page")
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    SERVER_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    PAGE_FIELD_NUMBER: _ClassVar[int]
+    service: str
+    server: str
+    kind: str
+    text: str
+    page: str
+    def __init__(self, service: _Optional[str] = ..., server: _Optional[str] = ..., kind: _Optional[str] = ..., text: _Optional[str] = ..., page: _Optional[str] = ...) -> None: ...
 
 class CenterView(_message.Message):
     __slots__ = ("id", "state", "address", "leader", "last_heard_s", "heard_by_leader", "trouble")

@@ -116,6 +116,7 @@ static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, 
   SET(call, started_s, started);
   SET(call, on_headers, GET(options, on_headers));
   SET(call, dialled, IS(connection, open) ? Py_False : Py_True);
+  if (GET(options, awaited) != Py_None && !PyErr_Occurred()) PyDict_SetItem(GET(options, awaited), options, call);
   PyObject *frame = request_of(options, payload, call);
   if (frame && driver) start_on_loop(driver, connection, call, frame);
   else if (frame) drop(call_function(GET(connection, run), call, frame));
@@ -159,6 +160,9 @@ static PyObject *response_of(PyObject *options, PyObject *call, PyObject **parse
 
 /* As the rest of `Attempts.finish`. */
 static void note_end(PyObject *options, PyObject *call) {
+  if (GET(options, awaited) != Py_None) Py_XDECREF(pop(GET(options, awaited), options));
+  if (GET(options, dependency) != Py_None)
+    count_duration(GET(GET(options, dependency), latency), monotonic_s() - number(GET(call, started_s)));
   PyObject *controller = GET(options, controller);
   if (controller == Py_None && !IS(GET(options, settings), intercepted)) return;
   PyObject *waited = PyFloat_FromDouble(monotonic_s() - number(GET(call, started_s)));

@@ -102,6 +102,7 @@ void *checked(PyObject *object, PyTypeObject *type); /* NULL if it is of another
 PyObject *pop(PyObject *dict, PyObject *key); /* NULL if it is missing */
 bool takes(Py_ssize_t count, Py_ssize_t least, Py_ssize_t most); /* arguments */
 bool is_bytes(PyObject *value);         /* else it sets TypeError */
+void count_duration(PyObject *histogram, double seconds);
 double monotonic_s(void);
 double read_clock(PyObject *clock);
 int real_wait_ms(int fd, int wait_ms); /* in virtual time it waits itself, and returns 0 */

@@ -23,6 +23,7 @@ typedef struct {
   PyObject *owner, *request, *entry, *scope, *controller, *number, *encoded_reply, *on_cancel;
   END_OF_OBJECTS;
   double arrived_s, deadline_s, started_s, returned_s;
+  unsigned long thread;
   char needs_recording;
 } Call;
 
@@ -131,6 +132,7 @@ static PyObject *enter(Table *self, PyObject *request, PyObject *entry) {
       DO(set_timer, SELF, deadline);
       Py_XDECREF(deadline);
     }
+    if (!IS(self->host, is_watched)) DO(begin_watch, self->host);
   }
   if (PyErr_Occurred()) Py_CLEAR(made);
   return made;
@@ -162,7 +164,7 @@ static PyObject *admit(Table *self, PyObject *request) {
 }
 
 /* As `Histogram.add`. */
-static void count_duration(PyObject *histogram, double seconds) {
+void count_duration(PyObject *histogram, double seconds) {
   PyObject *bounds = GET(histogram, bounds);
   PyObject *counts = GET(histogram, counts);
   if (!checked(bounds, &PyTuple_Type) || !checked(counts, &PyList_Type)) return;
@@ -284,6 +286,7 @@ static bool has_attributes(PyObject *object) {
 
 static bool begin_run(Call *self) {
   Table *table = checked(self->owner, &TableCoreType);
+  self->thread = PyThread_get_thread_ident();
   self->started_s = monotonic_s();
   return table && !PyErr_Occurred() && PyDict_Contains(table->in_flight, self->number) > 0;
 }
@@ -382,6 +385,7 @@ static PyMemberDef Call_members[] = {
     VALUE(Call, T_DOUBLE, deadline_s),
     VALUE(Call, T_DOUBLE, started_s),
     VALUE(Call, T_DOUBLE, returned_s),
+    VALUE(Call, T_ULONG, thread),
     VALUE(Call, T_BOOL, needs_recording),
     {0},
 };

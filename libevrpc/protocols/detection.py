@@ -37,6 +37,7 @@ class AdapterContext:
         calls_max: in flight on one connection.
         services: returns them by name; the protobuf ones with their descriptors.
         not_ready: returns why health checks fail, a stop included; empty: they pass.
+        not_live: the same for liveness probes.
         grpc_request_bytes_max: a further limit on each message that gRPC receives.
         takes_http2_metadata: calls of plain HTTP may have metadata over HTTP/2 too.
         window_budget: what the windows of all connections share; None: there is no such limit.
@@ -63,6 +64,7 @@ class AdapterContext:
     services: Callable[[], Mapping[str, object]] = dict
     stream_buffer_bytes_max: int = 2**26
     not_ready: Callable[[], str] = lambda: ""
+    not_live: Callable[[], str] = lambda: ""
     grpc_request_bytes_max: int = 2**32
     takes_http2_metadata: bool = True
     window_budget: ServerBudget | None = None

@@ -404,6 +404,9 @@ class ServerEngine(Engine):
     def offer_move(self, offer: IdleProcess) -> None:
         """Send the offer, if the protocol has a way to."""
 
+    def report_awaiting(self, request: Request, origin: str) -> None:
+        """Send an `Awaiting`, if the protocol and the peer have a way to."""
+
     def announce_close(self) -> None:
         """Tell the peer which requests were taken: the server closes the connection next."""
 

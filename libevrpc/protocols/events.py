@@ -291,6 +291,17 @@ class IdleProcess:
 
 
 @dataclass(frozen=True, slots=True)
+class Awaiting:
+    """A call is near its deadline, and its handler waits for a call of `origin`; empty: no more.
+
+    The caller gives up before a reply at the server's deadline could arrive, so this comes first.
+    """
+
+    correlation_id: int
+    origin: str
+
+
+@dataclass(frozen=True, slots=True)
 class Unauthenticated:
     """The server refuses the token of the connection, and so all its calls."""
 
@@ -355,6 +366,7 @@ Event = (
     | GoAway
     | LateCalls
     | IdleProcess
+    | Awaiting
     | Unauthenticated
     | Dropped
     | Broken

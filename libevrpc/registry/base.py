@@ -103,6 +103,7 @@ class LoadSample:
         waiting: calls that wait for a worker, or None if that is unknown.
         recent_calls: the calls of the last minute, by service.
         unfinished: see `ServerStatistics`; None if that is unknown.
+        digest: an encoded `Digest`, for centers only.
     """
 
     utilisation: float
@@ -117,6 +118,7 @@ class LoadSample:
     waiting: int | None = None
     recent_calls: Mapping[str, RecentCalls] = field(default_factory=dict)
     unfinished: int | None = None
+    digest: bytes = b""
 
 
 class Registrar(Protocol):

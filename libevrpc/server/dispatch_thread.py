@@ -1,7 +1,7 @@
 """The dispatch thread: accepts connections and distributes them over the thread pool.
 
 It reads no payload. A connection goes to the pool thread with the fewest, which is woken
-through its pipe.
+through its pipe. No handler runs here, so its loop also has the timers that watch the others.
 """
 
 from __future__ import annotations
@@ -96,28 +96,28 @@ class DispatchThread:
         common: SharedPort | None = None,
     ) -> None:
         self.overflowed = 0
-        self._loop = EventLoop("libevrpc-dispatch")
+        self.loop = EventLoop("libevrpc-dispatch")
         self._pool = pool
         self._sent = [0] * len(pool)  # connections so far, for each pool thread
         self._connections_max = connections_max
         self._warnings = Throttle()
         self._listeners = [
-            Listener(sock, endpoint, self._loop, self._distribute) for sock, endpoint in sockets
+            Listener(sock, endpoint, self.loop, self._distribute) for sock, endpoint in sockets
         ]
         self._common = common
         self._will_publish = False
         if common is not None:
             self._listeners += [
-                Listener(*each, self._loop, self._distribute, partial(self._may_accept, common))
+                Listener(*each, self.loop, self._distribute, partial(self._may_accept, common))
                 for each in common.sockets
             ]
-            self._loop.post(partial(self._publish, common))
+            self.loop.post(partial(self._publish, common))
 
     def start(self) -> None:
         """Start accepting. Once."""
-        self._loop.start()
+        self.loop.start()
         for listener in self._listeners:
-            self._loop.post(listener.start)
+            self.loop.post(listener.start)
 
     def stop(self, timeout_s: float) -> None:
         """Distribute what has connected, stop listening, end the thread. For any other thread."""
@@ -130,17 +130,17 @@ class DispatchThread:
 
         def prepare() -> None:
             wait_s = max((each.prepare_close() for each in self._listeners), default=0.0)
-            self._loop.call_at(monotonic_s() + wait_s, close)
+            self.loop.call_at(monotonic_s() + wait_s, close)
 
-        if self._loop.post(prepare):
+        if self.loop.post(prepare):
             closed.wait(timeout_s)
-        self._loop.stop(timeout_s)
+        self.loop.stop(timeout_s)
         if self._common is not None:
             self._common.table.leave(self._common.table.index)
 
     def abandon(self) -> None:
         """Leave the listening sockets to the parent process. In a forked child."""
-        self._loop.abandon()
+        self.loop.abandon()
         for listener in self._listeners:
             listener.abandon()
 
@@ -149,14 +149,14 @@ class DispatchThread:
         return [sent - thread.closed for sent, thread in zip(self._sent, self._pool, strict=True)]
 
     def _may_accept(self, common: SharedPort) -> bool:
-        return common.may_accept(sum(self._loads()), self._loop.now_s)
+        return common.may_accept(sum(self._loads()), self.loop.now_s)
 
     def note_closed(self) -> None:
         """Show the other processes soon that a connection has ended. Any thread."""
         if self._common is not None and not self._will_publish:
             self._will_publish = True
             publish = partial(self._publish, self._common)
-            self._loop.post(partial(self._loop.call_at, monotonic_s() + _PUBLISH_S, publish))
+            self.loop.post(partial(self.loop.call_at, monotonic_s() + _PUBLISH_S, publish))
 
     def _publish(self, common: SharedPort) -> None:
         self._will_publish = False  # This precedes the count, so that no later end is missed.
@@ -178,7 +178,7 @@ class DispatchThread:
     def _refuse(self, sock: socket.socket) -> None:
         self.overflowed += 1
         sock.close()
-        if self._warnings.due(self._loop.now_s):
+        if self._warnings.due(self.loop.now_s):
             log.error(
                 "%d connections are open, the most allowed; %d refused so far",
                 self._connections_max,

@@ -44,6 +44,7 @@ class HookOwner:
         shares_variables: handlers see the context variables that its async start hooks set, even if
             those run on another thread than the start.
         is_stopping: `begin_stop` was called.
+        on_early_end: gets the name of a lifespan that has ended before its server.
 
     Raises:
         UsageError: a hook is no function without parameters.
@@ -57,6 +58,7 @@ class HookOwner:
         self.stops = stops
         self.is_stopping = False
         self.on_cancel: Callable[[BaseException], Awaitable[object]] | None = None
+        self.on_early_end: Callable[[str], object] = bool
         self._context = contextvars.Context()
         self._context_lock = threading.RLock()  # A context refuses a second thread.
         self._task: HookTask | None = None
@@ -190,6 +192,7 @@ class _LifespanOwner(HookOwner):
         except Exception as exc:  # noqa: BLE001 - it is logged
             failure = exc
         log.error("lifespan has ended before its server hook=%s", self._name, exc_info=failure)
+        self.on_early_end(self._name)
 
 
 def owners_of_server(

@@ -43,6 +43,7 @@ class Hooks:
         interrupted: `interrupt` was called.
         abandoned: once it is set, no stop hook is begun or waited for.
         watch: logs a slow start of the server.
+        on_early_end: see `HookOwner`.
     """
 
     def __init__(self, owners: list[HookOwner]) -> None:
@@ -56,6 +57,7 @@ class Hooks:
         self.have_run = False
         self.abandoned = InterruptibleEvent()
         self.watch = StartWatch()
+        self.on_early_end: Callable[[str], object] = bool
 
     @property
     def has_stop_hooks(self) -> bool:
@@ -96,6 +98,7 @@ class Hooks:
                 self._running.append(owner)
                 self.have_run = True
             try:
+                owner.on_early_end = self.on_early_end
                 owner.inherit_variables()
                 for hook in owner.starts:
                     with watch.step(f"the hook {owner.name_of(hook)} has not returned"):

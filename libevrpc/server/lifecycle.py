@@ -11,6 +11,8 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from libevrpc.clock import monotonic_s
+from libevrpc.compat import Rule
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.listener import unbind
@@ -85,6 +87,10 @@ class Lifecycle:
         self.hurry = InterruptibleEvent()
         self.stopped = InterruptibleEvent()
         self.probes: ProbePort | None = None
+        self._has_joined = False
+        if Rule.STOPS_AFTER_LIFESPAN.holds(server.settings.edition):
+            hooks.on_early_end = self._on_lifespan_end
+        threads.watch.on_change = self._on_stuck
 
     # -- starting -----------------------------------------------------------------------
 
@@ -112,6 +118,7 @@ class Lifecycle:
                 self.probes = ProbePort(settings.probe_listen)
         if self.probes is not None:
             self.probes.why_not_ready = self._why_not_ready
+            self.probes.why_not_live = self._threads.watch.why_stuck
         try:
             yield
         except BaseException:
@@ -134,6 +141,8 @@ class Lifecycle:
 
     def start(self) -> None:
         """Start a server of one process."""
+        if self._server.settings.process_memory_bytes_max:
+            log.warning("process_memory_bytes_max has no effect: it needs several processes")
         # The ports stay closed during the hooks: a refused connection sends clients elsewhere.
         with self.answering_probes():
             self.run_start_hooks()
@@ -189,7 +198,7 @@ class Lifecycle:
     def prepare_registration(self, sockets: Sockets, advertise: str) -> None:
         """Make the registration of the first address; close the sockets if that fails."""
         try:
-            self._membership.prepare(sockets, advertise, self._read_totals)
+            self._membership.prepare(sockets, advertise, self._read_totals, self._new_digests)
         except BaseException:
             for sock, endpoint in sockets:
                 unbind(sock, endpoint)
@@ -198,16 +207,52 @@ class Lifecycle:
     def _read_totals(self) -> Totals:
         return read_totals(self._threads.pool, self._services.methods)
 
+    def _new_digests(self) -> Callable[[], bytes]:
+        """Return a function that makes the digest of each report to a center."""
+        from libevrpc.server.monitoring.digest import Digester, read_counts
+
+        def digest() -> bytes:
+            hosts = [thread.calls for thread in self._threads.pool]
+            counts = read_counts(hosts, self._policy.dependencies, monotonic_s())
+            return digester.digest(counts, self._threads.watch.stuck)
+
+        digester = Digester(monotonic_s())
+        return digest
+
     def serve(self, sockets: Sockets, common: SharedPort | None = None) -> None:
         """Start the threads of this process, and register."""
         self.mark_serving(self._shut_down)
         self._threads.start(sockets, common, self._services.methods, self._adapters)
         self._membership.join(self._threads.wait_for)
+        self._has_joined = True  # before `failure` is read: `_on_lifespan_end` does the reverse
+        if self._state.failure:
+            self._stop_after_failure()
 
     def mark_serving(self, shut_down: Callable[[float], None]) -> None:
         """Note that the server is serving, and which function the first `stop` calls."""
         _started_servers.add(self._server)
         self._state.shut_down = shut_down
+
+    # -- a process that cannot serve ----------------------------------------------------
+
+    def _on_stuck(self, reason: str) -> None:
+        self._membership.announce()
+        if reason and self._state.replace_child is not None:
+            self._state.replace_child(reason)
+
+    def _on_lifespan_end(self, name: str) -> None:
+        if not self._state.is_stopping:
+            self._state.failure = f"the lifespan {name} has ended"
+            if self._has_joined:
+                self._stop_after_failure()
+
+    def _stop_after_failure(self) -> None:
+        state = self._state
+        if state.replace_child is not None:
+            state.replace_child(state.failure)
+            return
+        log.error("stopping: %s", state.failure)
+        threading.Thread(target=self._server.stop, name="libevrpc-stop").start()
 
     # -- stopping -----------------------------------------------------------------------
 

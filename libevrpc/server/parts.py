@@ -13,6 +13,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.origins import canonical_origin
 from libevrpc.config.settings import ServerSettings, tls_mode
+from libevrpc.observe.metrics import Metric
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.windows import SERVER_FACTOR, ServerBudget
@@ -96,11 +97,15 @@ class ServerParts:
             checks_certificates = tls is not None and tls.authenticates
             self.ports = factories.ports(settings, bool(settings.token_file) or checks_certificates)
         self.threads = ServerThreads(settings, self.policy, self._authenticator, tls)
-        self.membership = Membership(server, self.state, self.ports, ready_check)
+        watch = self.threads.watch
+        self.membership = Membership(server, self.state, self.ports, ready_check, watch.why_stuck)
         self.services = ServiceTable(
             settings, self.state, self.policy, hooks, self.threads, self.membership
         )
-        self.own_pages = OwnPages(settings, self._read_for_pages, lambda: self.services.offers)
+        self.own_pages = OwnPages(
+            settings, self._read_for_pages, lambda: self.services.offers, watch
+        )
+        self.own_pages.pages.metrics.append(self._tls_metrics)
         with settings.located():
             self.adapters = factories.adapters(settings.wires, self._adapter_context())
         self.lifecycle = Lifecycle(
@@ -118,6 +123,9 @@ class ServerParts:
     def _read_for_pages(self) -> tuple[str, Sequence[PoolThread], ServerStatistics, Standing]:
         server = self.server
         return server.address, self.threads.pool, server.statistics(), self.membership.standing()
+
+    def _tls_metrics(self) -> Iterable[Metric]:
+        return () if self.threads.tls is None else self.threads.tls.metrics()
 
     def _services_text(self) -> str:
         return services_text(self.services.offers, self.server.statistics(), self.server.settings)
@@ -142,6 +150,7 @@ class ServerParts:
             services=lambda: services.offers,
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             not_ready=self.membership.why_not_ready,
+            not_live=self.threads.watch.why_stuck,
             window_budget=ServerBudget(
                 SERVER_FACTOR * settings.stream_buffer_bytes_max, threading.Lock()
             ),

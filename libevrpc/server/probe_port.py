@@ -51,6 +51,7 @@ class ProbePort:
     Attributes:
         descriptors: those of its listening sockets.
         why_not_ready: returns why the readiness probe fails, or an empty text. It must be quick.
+        why_not_live: the same for the liveness probe.
 
     Raises:
         ConfigError: the address cannot be listened on, or httptools is missing.
@@ -64,6 +65,7 @@ class ProbePort:
             raise ConfigError(f"probe_listen = {address}: {exc.name} is missing: {needed}") from exc
         self.address = address
         self.why_not_ready: Callable[[], str] = lambda: "starting"
+        self.why_not_live: Callable[[], str] = str
         self.new_parser = partial(HttpConnection, _LIMITS)
         self.transports: dict[Transport, None] = {}
         endpoint = parse_endpoint(address, listening=True)
@@ -106,11 +108,9 @@ class ProbePort:
 
     def reply_to(self, head: HttpHead) -> HttpReply:
         """Return the reply to a request."""
-        if head.path == "/health/live":
-            return HttpReply.text(200, "ok")
-        if head.path not in ("/health", "/health/ready"):
+        if head.path not in ("/health", "/health/ready", "/health/live"):
             return HttpReply.text(404, "this port has only /health/live and /health/ready\n")
-        reason = self.why_not_ready()
+        reason = self.why_not_live() if head.path == "/health/live" else self.why_not_ready()
         return HttpReply.text(503 if reason else 200, reason or "ok")
 
     def _accept(self, sock: socket.socket, peer: str) -> None:

@@ -49,9 +49,13 @@ def run_until_signal(parts: ServerParts, started: Callable[[], object] | None) -
         finally:
             log.info("stopping")
             parts.server.stop()
+    _raise_failure(parts)
+
+
+def _raise_failure(parts: ServerParts) -> None:
     group = parts.state.group
-    if group is not None and group.failure:
-        raise EvrpcError(group.failure)
+    if failure := parts.state.failure if group is None else group.failure:
+        raise EvrpcError(failure)
 
 
 async def run_on_loop_until_signal(parts: ServerParts) -> None:
@@ -85,6 +89,7 @@ async def run_on_loop_until_signal(parts: ServerParts) -> None:
         finally:
             log.info("stopping")
             await parts.server.stop_async()
+    _raise_failure(parts)
 
 
 async def _wait_in_steps(event: asyncio.Event) -> None:

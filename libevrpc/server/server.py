@@ -324,7 +324,8 @@ class RpcServer:
             started: called once the server serves and the signals are handled.
 
         Raises:
-            EvrpcError: the server has stopped itself, since it cannot replace its processes.
+            EvrpcError: the server has stopped itself, since it cannot replace its processes or, in
+                edition 0.4, since a lifespan has ended.
         """
         run_until_signal(self._parts, started)
 

@@ -29,6 +29,8 @@ class ServerState:
         group: the child processes, in their parent.
         shut_down: ends the threads or processes, given `drain_s`; None unless they are serving.
         drain_s: the time for running calls that the first `stop` has given; None before that.
+        failure: why the server has stopped itself; empty if it has not.
+        replace_child: in a child process, stops it for a reason, so that its parent starts another.
     """
 
     def __init__(self) -> None:
@@ -37,6 +39,8 @@ class ServerState:
         self.group: ProcessGroup | None = None
         self.shut_down: Callable[[float], None] | None = None
         self.drain_s: float | None = None
+        self.failure = ""
+        self.replace_child: Callable[[str], None] | None = None
 
     @property
     def has_started(self) -> bool:

@@ -24,6 +24,7 @@ from libevrpc.server.executors.executors import calls_of
 from libevrpc.server.executors.forecast import Forecast
 from libevrpc.server.executors.workers import WorkerPool
 from libevrpc.server.monitoring.statistics import ServerStatistics
+from libevrpc.server.monitoring.watch import StuckWatch
 from libevrpc.server.ports import Sockets
 from libevrpc.server.services.methods import MethodTable
 from libevrpc.server.thread_pool import PoolThread
@@ -82,6 +83,7 @@ class ServerThreads:
             settings.workers, settings.queue_max, Rule.CALLS_TAKE_TURNS.holds(settings.edition)
         )
         self._dispatch_thread: DispatchThread | None = None
+        self.watch = StuckWatch(settings, lambda: self.runner)
 
     def start(
         self,
@@ -121,6 +123,9 @@ class ServerThreads:
         self._dispatch_thread = DispatchThread(sockets, self.pool, connections_max, common)
         for thread in self.pool:
             thread.on_closed = self._dispatch_thread.note_closed
+        self.watch.start(self._dispatch_thread.loop, [thread.calls for thread in self.pool])
+        if self.tls is not None:
+            self.tls.watch(self._dispatch_thread.loop)
         self._dispatch_thread.start()
         # The process is changed last, so that a start that fails has nothing to restore.
         if settings.switch_interval_s:

@@ -29,8 +29,8 @@ NEED_ATTEMPTS = {
 """These values turn the shortcut off."""
 
 IN_C = {
-    "options": "controller end idempotent key metadata needs_attempts on_headers router settings"
-    " spec timeout_ms",
+    "options": "awaited controller dependency end idempotent key metadata needs_attempts"
+    " on_headers router settings spec timeout_ms",
     "settings": "frame_bytes_max intercepted request_bytes_max",
     "spec": "convert_reply encoder from_string label parse request_class",
 }

@@ -106,8 +106,8 @@ def test_each_failure_is_one_line_on_both_sides(
         Who(), **{} if server is None else {"tls_cert_file": pem(**server), "tls_ca_file": pem.ca}
     )
     assert error in ask(served, tls_cert_file=None if client is None else pem("shop", **client))
-    wait_until(lambda: caplog.messages)
-    (line,) = caplog.messages
+    wait_until(lambda: any("renew it" not in each for each in caplog.messages))
+    (line,) = [each for each in caplog.messages if "renew it" not in each]
     assert logged in line
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from libevrpc.balancing.tags import own_tags, share_of, withheld_services
 from libevrpc.cli.arguments import add_client_arguments, seconds
-from libevrpc.cli.centers import ask_others, ask_status
+from libevrpc.cli.centers import ask_others, ask_status, ask_trouble
 from libevrpc.cli.descriptions import named
 from libevrpc.cli.output import (
     ExitStatus,
@@ -81,8 +81,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
         with suppress(KeyboardInterrupt):  # the usual end of a watch, so no error
             _watch(target, given)
         return ExitStatus.OK
-    status = ask_status(target, given)
-    return _report(status, ask_others(status, given), given)
+    status, address = ask_status(target, given)
+    return _report(status, address, ask_others(status, given), given)
 
 
 def _watch(target: Target, given: argparse.Namespace) -> None:
@@ -95,7 +95,7 @@ def _watch(target: Target, given: argparse.Namespace) -> None:
 
     while True:
         try:
-            status = ask_status(target, given)
+            status, address = ask_status(target, given)
             others = ask_others(status, given)
         except RpcError as exc:
             begin()
@@ -105,13 +105,14 @@ def _watch(target: Target, given: argparse.Namespace) -> None:
                 print_line(f"no status: {exc.text}")
         else:
             begin()
-            _report(status, others, given)
+            _report(status, address, others, given)
         sys.stdout.flush()
         threading.Event().wait(given.interval or INTERVAL_S)
 
 
 def _report(
     status: center_pb2.StatusResponse,
+    address: str,
     others: Sequence[center_pb2.StatusResponse],
     given: argparse.Namespace,
 ) -> ExitStatus:
@@ -122,13 +123,18 @@ def _report(
     problems = problems_of(status, others)
     services = " ".join(given.service).replace(",", " ").split()
     problems += filter(None, (_service_problem(status, each) for each in services))
+    trouble = None
+    if given.json or not given.check:
+        answered = {each.id for each in others}
+        addresses = [address, *(each.address for each in status.centers if each.id in answered)]
+        trouble = ask_trouble(addresses, given)
     if given.json:
-        print_json({**_to_json(status), "problems": problems})
+        print_json({**_to_json(status), "problems": problems, "trouble": trouble})
     elif given.check:
         counts = f"{len(status.centers)} centers, {len(status.servers)} servers"
         print_line("; ".join(problems) or f"ok: leader {status.leader}, {counts}")
     else:
-        _show(status, problems, estimated)
+        _show(status, problems, estimated, trouble)
     return ExitStatus.FAILED if given.check and problems else ExitStatus.OK
 
 
@@ -291,7 +297,12 @@ def _figures(server: center_pb2.ServerView) -> dict[str, float | None]:
     } | ({"unfinished": figures.unfinished} if figures.HasField("unfinished") else {})
 
 
-def _show(status: center_pb2.StatusResponse, problems: list[str], estimated: set[str]) -> None:
+def _show(
+    status: center_pb2.StatusResponse,
+    problems: list[str],
+    estimated: set[str],
+    trouble: Sequence[dict[str, str]] | None,
+) -> None:
     """Print a status as tables for people, without load and age of the servers in `estimated`."""
     leader = f"leader {status.leader}" if status.leader else "no leader"
     title = (
@@ -308,6 +319,9 @@ def _show(status: center_pb2.StatusResponse, problems: list[str], estimated: set
             f"\ncenter {differing} and this one ignore each other until both have the same"
             " centers_list and list_generation: correct the wrong one and restart its center"
         )
+    if trouble:  # It follows the first line, which scripts may read.
+        _show_trouble(title, trouble)
+        title = f"{len(status.centers)} centers"
     values = _to_json(status)
     heads = ("id", "state", "follows", "address", "heard")
     rows = [
@@ -337,6 +351,17 @@ def _show(status: center_pb2.StatusResponse, problems: list[str], estimated: set
     print_table(f"{len(servers)} servers", server_heads, servers)
     if servers:
         _show_figures(values["servers"])
+
+
+def _show_trouble(title: str, trouble: Sequence[dict[str, str]]) -> None:
+    """Print the title and the trouble. A table would cut its sentences and links into pieces."""
+    for line in title.splitlines():
+        print_line(line)
+    for row in trouble:
+        where = " at ".join(filter(None, (row["service"], row["server"])))
+        print_line(f"TROUBLE {where}: {row['kind']}" if where else "TROUBLE")
+        print_line(f"  {row['text']}")
+        print_line(f"  {row['page']}")
 
 
 def _heard(center: center_pb2.CenterView, status: center_pb2.StatusResponse) -> str:

@@ -6,10 +6,17 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 from libevrpc.encoding.protobufs import ContentType
-from libevrpc.errors import STATUS_ERRNO_BASE, Errno, ProtocolError, RpcError, StatusCode
+from libevrpc.errors import (
+    ORIGIN_FIELD,
+    STATUS_ERRNO_BASE,
+    Errno,
+    ProtocolError,
+    RpcError,
+    StatusCode,
+)
 from libevrpc.net.pieces import UNSENT, Frame
 from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.engine import (
@@ -22,6 +29,7 @@ from libevrpc.protocols.engine import (
 )
 from libevrpc.protocols.events import (
     UNARY,
+    Awaiting,
     Broken,
     GoAway,
     Headers,
@@ -417,6 +425,10 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         self.reset_stream(call, code)
         self._end(call, RpcError.from_errno(Errno.BAD_RESPONSE, f"HTTP/2: {text}"))
 
+    def on_awaiting(self, call: _Request, payload: bytes) -> None:
+        """See `Http2Engine`."""
+        self.events.append(Awaiting(call.key, payload.decode(errors="replace")))
+
     def on_settings_acknowledged(self, round_trip_s: float | None) -> None:
         """See `Http2Engine`."""
         super().on_settings_acknowledged(round_trip_s)
@@ -459,6 +471,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
             reply.error_text = error.text
             reply.payload = NO_SERVICE_MARK if marks_no_service(call.headers or {}) else b""
             fields["grpc-status"] = str(int(error.code))
+            if origin := (call.headers or {}).get(ORIGIN_FIELD):
+                fields[ORIGIN_FIELD] = unquote(origin)
             if call.begun and error.errno in (Errno.LIMIT, Errno.STOPPING):
                 # These two numbers allow a retry, which could not repeat the stream's messages.
                 reply.error_code = STATUS_ERRNO_BASE + error.code

@@ -7,7 +7,15 @@ from collections.abc import Iterable, Mapping
 from urllib.parse import quote, unquote
 
 from libevrpc.encoding.protobufs import ContentType
-from libevrpc.errors import ERROR_TEXT_BYTES_MAX, STATUS_ERRNO_BASE, RpcError, StatusCode, errno_of
+from libevrpc.errors import (
+    ERROR_TEXT_BYTES_MAX,
+    ORIGIN_CHARS_MAX,
+    ORIGIN_FIELD,
+    STATUS_ERRNO_BASE,
+    RpcError,
+    StatusCode,
+    errno_of,
+)
 from libevrpc.protocols.http2.hpack import Field
 from libevrpc.protocols.metadata import joined, values_of
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
@@ -127,6 +135,8 @@ def write_status(error: RpcError) -> list[Field]:
         trailers.append((STATUS_HEADER, str(int(error.code))))
     if error.errno != _default_errno(code):
         trailers.append((ERRNO_HEADER, str(error.errno)))
+    if error.origin:
+        trailers.append((ORIGIN_FIELD, quote(error.origin, errors="replace")[:ORIGIN_CHARS_MAX]))
     return trailers + write_metadata(error.details)
 
 

@@ -51,7 +51,7 @@ from libevrpc.protocols.grpc.routing import is_grpc, new_request, read_request, 
 from libevrpc.protocols.http.call_mapping import bearer_of
 from libevrpc.protocols.http.event_stream import message_event
 from libevrpc.protocols.http2.fields import Section, malformation
-from libevrpc.protocols.http2.frames import NUMBER_MAX, PING, ErrorCode, frame
+from libevrpc.protocols.http2.frames import AWAITING, NUMBER_MAX, PING, ErrorCode, frame
 from libevrpc.protocols.http2.hpack import Field, encode_fields
 from libevrpc.protocols.metadata import joined
 from libevrpc.protocols.windows import Windows
@@ -423,6 +423,13 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
             else:
                 begin_response(self, call, self.encoding_for(call, compress_type), block)
         return True
+
+    def report_awaiting(self, request: Request, origin: str) -> None:
+        """See `ServerEngine`. gRPC itself has no place for it, so only our clients get it."""
+        call = request.state
+        if self.peer_reads_awaiting and call.id and call.ending is None:
+            payload = origin.encode(errors="replace")
+            self.output_parts.append(frame(AWAITING, 0, call.id, payload))
 
     def user_agent(self, request: Request) -> str:
         """See `ServerEngine`."""

@@ -203,10 +203,14 @@ def status_of_error(errno: int, code: StatusCode) -> int:
     return _STATUS_OF_CODE.get(code, 500) if status is None else status
 
 
-def error_body(errno: int, code: StatusCode, text: str, details: Mapping[str, str]) -> Any:
+def error_body(
+    errno: int, code: StatusCode, text: str, details: Mapping[str, str], origin: str = ""
+) -> Any:
     """Return an error as a value for JSON."""
     error: dict[str, Any] = {"code": code.name, "errno": int(errno), "text": text}
     shown = {key: value for key, value in details.items() if key != "grpc-status"}
     if shown:
         error["details"] = shown
+    if origin:
+        error["origin"] = origin
     return {"error": error}

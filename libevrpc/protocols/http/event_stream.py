@@ -38,7 +38,8 @@ def message_event(json: bytes) -> bytes:
 def status_event(error: RpcError | None, metadata: Mapping[str, str]) -> bytes:
     """Return the last event: the status of the call, and the metadata of one that has succeeded."""
     if error is not None:
-        status = error_body(error.errno, error.code, error.text, error.details)["error"]
+        body = error_body(error.errno, error.code, error.text, error.details, error.origin)
+        status = body["error"]
     else:
         status = {"code": "OK", "metadata": metadata} if metadata else {"code": "OK"}
     return b"event: status\n" + message_event(HttpReply.json(200, status).body)

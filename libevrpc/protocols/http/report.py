@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from hashlib import sha256
@@ -22,7 +22,7 @@ PADDED_MAX = 80
 _CHART_ROWS = 20
 _MARKS = {
     **dict.fromkeys(("LEADING", "UP", "SERVING", "OK"), "good"),
-    **dict.fromkeys(("LOOKING", "SUSPECT", "STOPPING", "UNREACHABLE", "LOST"), "bad"),
+    **dict.fromkeys(("LOOKING", "SUSPECT", "STOPPING", "UNREACHABLE", "LOST", "STUCK"), "bad"),
     **dict.fromkeys(("DRAINING", "REGISTERING", "NOT_READY"), "held"),
 }
 
@@ -49,6 +49,12 @@ class Bar:
     largest: float
 
 
+class Lines(tuple[str, ...]):
+    """A cell with several texts, which HTML shows below each other."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
 class Table:
     """One table of a report.
@@ -60,6 +66,7 @@ class Table:
         links: the URLs of cells, by their text.
         parameter: of the query; a form above the table sets it.
         alarms: the rows that begin with one of these texts are red.
+        picture: HTML that stands above the table, made only for a browser.
     """
 
     name: str
@@ -69,6 +76,7 @@ class Table:
     links: Mapping[str, str] = field(default_factory=dict)
     parameter: str = ""
     alarms: Collection[str] = ()
+    picture: Callable[[], str] = str
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +160,8 @@ def _value(value: Any, links: Mapping[str, str]) -> str:
     if isinstance(value, Bar):
         length = 100.0 * value.value / (value.largest or 1.0)
         return f'{text}<svg class="bar" aria-hidden="true"><rect width="{length:.1f}%"/></svg>'
+    if isinstance(value, Lines) and value:
+        return "".join(f"<div>{escape(one_line(each))}</div>" for each in value)
     if text in links:
         return f'<a href="{escape(links[text])}">{escape(text)}</a>'
     if text in _MARKS:
@@ -198,6 +208,7 @@ def _section(table: Table, rows: Sequence[Sequence[Any]], query: Mapping[str, st
     return (
         f'<section id="{table.name}"><h2>{title} <small>{count}</small></h2>'
         f"<p>{escape(table.note)}</p>{table.parameter and _form(table.parameter, query)}"
+        f"{table.picture()}"
         f'<div class="table" role="region" aria-label="{title}" tabindex="0"'
         f"{'' if rows else ' hidden'}><table><thead><tr>{head}<tbody>{body}</table></div></section>"
     )

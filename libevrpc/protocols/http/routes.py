@@ -102,14 +102,13 @@ class HttpRoutes:
         if not context.has_http_builtins:
             return
         pages.add("/health", self._health, public=True)
-        pages.probes["/health/live"] = lambda _: HttpReply.text(200, "ok")
+        pages.probes["/health/live"] = lambda _: _probe_reply(context.not_live())
         pages.probes["/health/ready"] = self._health
         for path in DEBUG_PATHS:
             pages.add(path, self._services)
 
     def _health(self, request: HttpRequest) -> HttpReply:
-        reason = self._context.not_ready()
-        return HttpReply.text(503 if reason else 200, reason or "ok")
+        return _probe_reply(self._context.not_ready())
 
     def _services(self, request: HttpRequest) -> HttpReply:
         return HttpReply.text(200, self._context.services_text())
@@ -363,6 +362,10 @@ def _with(reply: HttpReply, name: str, value: str) -> HttpReply:
     return replace(reply, headers=(*reply.headers, (name, value)))
 
 
+def _probe_reply(reason: str) -> HttpReply:
+    return HttpReply.text(503 if reason else 200, reason or "ok")
+
+
 def refusal(errno: int, text: str, *, status: int | None = None) -> HttpReply:
     """Return the reply of a request that is not executed."""
     return error_reply(RpcError.from_errno(errno, text), status=status)
@@ -371,7 +374,7 @@ def refusal(errno: int, text: str, *, status: int | None = None) -> HttpReply:
 def error_reply(error: RpcError, *, status: int | None = None) -> HttpReply:
     """Return an error as a reply, with the status that fits if none is given."""
     number = status_of_error(error.errno, error.code) if status is None else status
-    body = error_body(error.errno, error.code, error.text, error.details)
+    body = error_body(error.errno, error.code, error.text, error.details, error.origin)
     made = HttpReply.json(number, body, (ERROR_HEADER, str(int(error.errno))))
     reply = _ErrorReply(number, made.body, made.headers, error=error)
     if number == 401:

@@ -67,6 +67,7 @@ class Http2Engine(Http2Sender[StreamT]):
         has_settings: the peer's first SETTINGS frame has arrived.
         peer_streams_max, peer_header_bytes_max: the peer's limits. Until its settings arrive, only
             one stream is opened.
+        peer_reads_awaiting: the peer has sent that setting.
         is_broken: an error has ended the connection.
         reset_limit: ends a connection whose peer causes too many resets.
         own_window: the initial window of the streams in this end's latest settings.
@@ -103,6 +104,7 @@ class Http2Engine(Http2Sender[StreamT]):
         "last_stream_id",
         "own_window",
         "peer_header_bytes_max",
+        "peer_reads_awaiting",
         "peer_streams_max",
         "reset_limit",
     )
@@ -114,6 +116,7 @@ class Http2Engine(Http2Sender[StreamT]):
         self.last_stream_id = 0
         self.peer_streams_max = 1
         self.peer_header_bytes_max = NUMBER_MAX
+        self.peer_reads_awaiting = False
         self._preface = b"" if self.is_client else PREFACE  # the part that has yet to arrive
         self._begun = False
         self.has_settings = False
@@ -152,6 +155,8 @@ class Http2Engine(Http2Sender[StreamT]):
             frames.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
             frames.MAX_HEADER_LIST_SIZE: self.limits.header_bytes_max,
         }
+        if self.is_client:
+            values[frames.READS_AWAITING] = 1
         self.output_parts.append(PREFACE if self.is_client else b"")
         self.send_settings(values)
         self.open_window(0, CONNECTION_WINDOW_BYTES)
@@ -423,6 +428,9 @@ class Http2Engine(Http2Sender[StreamT]):
                 self._take_continuation(flags, payload)
             case frames.CONTINUATION | frames.PUSH_PROMISE:
                 raise Http2Error("PUSH_PROMISE, or CONTINUATION without a header block")
+            case frames.AWAITING if self.is_client and stream_id:
+                if (stream := self.open_streams.get(stream_id)) is not None:
+                    self.on_awaiting(stream, payload)
             case _:
                 self._take_notice(kind, stream_id, payload)
 
@@ -495,6 +503,8 @@ class Http2Engine(Http2Sender[StreamT]):
             self.peer_streams_max = value
         elif key == frames.MAX_HEADER_LIST_SIZE:
             self.peer_header_bytes_max = value
+        elif key == frames.READS_AWAITING:
+            self.peer_reads_awaiting = value == 1
         elif key == frames.ENABLE_PUSH and value > (not self.is_client):
             raise Http2Error(f"SETTINGS_ENABLE_PUSH is {value}")
         elif key == frames.HEADER_TABLE_SIZE and value < TABLE_BYTES and not self._table_emptied:
@@ -529,6 +539,9 @@ class Http2Engine(Http2Sender[StreamT]):
 
     def on_goaway(self, last_id: int, code: int, debug_data: bytes) -> None:
         """Note that the peer serves no stream of ours above `last_id`."""
+
+    def on_awaiting(self, stream: StreamT, payload: bytes) -> None:
+        """Take the frame of our extension."""
 
     def on_pong(self, payload: bytes) -> None:
         """Note that the peer has answered a PING."""

@@ -23,6 +23,9 @@ END_HEADERS, PADDED, HAS_PRIORITY = 0x4, 0x8, 0x20
 SETTING: Final = struct.Struct(">HI")
 HEADER_TABLE_SIZE, ENABLE_PUSH, MAX_CONCURRENT_STREAMS = 1, 2, 3
 INITIAL_WINDOW_SIZE, MAX_FRAME_SIZE, MAX_HEADER_LIST_SIZE = 4, 5, 6
+AWAITING, READS_AWAITING = 0xF7, 0xF0E7
+"""Our extension (5.5): a frame whose payload is the origin of an `Awaiting`, and the setting by
+which a client asks for it. RFC 7540, 11.2 and 11.3, kept these numbers for experiments."""
 FIRST_WINDOW_BYTES: Final = 2**16 - 1
 FIRST_FRAME_BYTES_MAX: Final = 2**14
 """These two hold until the peer's settings arrive."""

@@ -39,6 +39,7 @@ from libevrpc.protocols.prpc.codec import (
     write_fields,
 )
 from libevrpc.protocols.prpc.extensions import (
+    AWAITING_FIELD,
     GOAWAY_FIELD,
     HELLO_FIELD,
     IDLE_FIELD,
@@ -47,6 +48,7 @@ from libevrpc.protocols.prpc.extensions import (
     LATE_FIELD,
     PING_ID,
     hello_field,
+    read_awaiting,
     read_fragments_id,
     read_hello,
     read_idle,
@@ -266,6 +268,8 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
                 self.events.append(late)
             if idle := read_idle(fields.get(IDLE_FIELD, "")):
                 self.events.append(idle)
+            if awaiting := read_awaiting(fields.get(AWAITING_FIELD, "")):
+                self.events.append(awaiting)
 
     # -- streams ------------------------------------------------------------------------
 

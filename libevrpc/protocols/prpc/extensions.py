@@ -5,7 +5,8 @@ supports it answers with a notice: a reply to `NOTICE_ID`, a correlation id that
 peers ignore both. Only after that answer does the client use the other extensions: heartbeats
 and cancels. The server announces with a GOAWAY notice that it takes no more calls. While it
 stops, further notices offer the calls that it may not finish, which the client can recall. A
-process also offers a call that waits while another process of its server is idle.
+process also offers a call that waits while another process of its server is idle. Shortly
+before a call's deadline, a notice names the nested call that its handler is waiting for.
 
 If both hellos have the key `fragments`, both ends also use the extensions of transfers: fragments,
 windows that grow, and messages before a stream is accepted. If the server's hello has the key
@@ -20,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from libevrpc.protocols.engine import NO_DEADLINE_S, Features, Oneway, TokenPlace
-from libevrpc.protocols.events import IdleProcess, LateCalls, Request
+from libevrpc.protocols.events import Awaiting, IdleProcess, LateCalls, Request
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, ONEWAY_FIELD
 
 FEATURES = Features(
@@ -47,6 +48,7 @@ LATE_FIELD = "evrpc-late"
 LATE_IDS_MAX = 400
 """Calls in one such notice. Their recall fits into a request of the internal service."""
 IDLE_FIELD = "evrpc-idle"
+AWAITING_FIELD = "evrpc-awaiting"
 MOVED_FIELD = "evrpc-moved"
 """Marks the refusal of a call whose client has taken an offer; it has the value of that offer."""
 INTERNAL_SERVICE = "evrpc.Internal"
@@ -141,6 +143,18 @@ def read_idle(text: str) -> IdleProcess | None:
         return None
     is_valid = 0 < correlation_id < _OWN_IDS_END and 0 < number < 2**16 and abs(port_offset) < 2**16
     return IdleProcess(correlation_id, number, port_offset) if is_valid else None
+
+
+def awaiting_field(correlation_id: int, origin: str) -> str:
+    """Return the value of a notice of `Awaiting`."""
+    return f"{correlation_id} {origin}"
+
+
+def read_awaiting(text: str) -> Awaiting | None:
+    """Read the value of `awaiting_field`; None: it is invalid."""
+    number, _, origin = text.partition(" ")
+    is_valid = number.isascii() and number.isdecimal() and len(number) <= len(str(_OWN_IDS_END))
+    return Awaiting(int(number), origin) if is_valid else None
 
 
 def is_oneway(request: Request) -> bool:

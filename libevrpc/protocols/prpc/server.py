@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from libevrpc.encoding.compress import compress
-from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode
+from libevrpc.errors import ORIGIN_FIELD, Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta
 from libevrpc.net.pieces import Frame
 from libevrpc.protocols.arrival import Arrival, ArrivalLimit
@@ -44,6 +44,7 @@ from libevrpc.protocols.prpc.codec import (
     write_fields,
 )
 from libevrpc.protocols.prpc.extensions import (
+    AWAITING_FIELD,
     GOAWAY_FIELD,
     HELLO_FIELD,
     IDLE_FIELD,
@@ -53,6 +54,7 @@ from libevrpc.protocols.prpc.extensions import (
     NOTICE_ID,
     OWN_PREFIX,
     PING_ID,
+    awaiting_field,
     hello_field,
     idle_field,
     is_from_our_client,
@@ -215,6 +217,11 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         """See `ServerEngine`."""
         self._notify({IDLE_FIELD: idle_field(offer)})
 
+    def report_awaiting(self, request: Request, origin: str) -> None:
+        """See `ServerEngine`."""
+        if self._greeted:
+            self._notify({AWAITING_FIELD: awaiting_field(request.correlation_id, origin)})
+
     def keep_alive(self) -> None:
         """See `ServerEngine`. brpc ignores a reply to no call too (ProcessRpcResponse)."""
         self._notify({})
@@ -256,6 +263,8 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
             return
         if isinstance(outcome, RpcError):
             fields = {**outcome.details, STATUS_FIELD: str(int(outcome.code))}
+            if outcome.origin:
+                fields[ORIGIN_FIELD] = outcome.origin
             mark = b""
             if self._greeted and isinstance(outcome, NoServiceError):
                 mark = NO_SERVICE_MARK

@@ -48,15 +48,18 @@ import threading
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from math import inf
+from threading import get_ident
 from typing import Any, NamedTuple, Protocol, cast
 
 from libevrpc.call.interception import Call
+from libevrpc.call.nested import Hop
 from libevrpc.call.scope import SCOPE, CallScope, current_scope
 from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import (
     ERROR_TEXT_BYTES_MAX,
+    ORIGIN_CHARS_MAX,
     STATUS_ERRNO_BASE,
     Errno,
     RpcError,
@@ -70,6 +73,7 @@ from libevrpc.protocols.engine import EXPIRED, Callee, Outcome, ServerEngine
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.controller import EndHooks, ServerController, controlled_by
+from libevrpc.server.calls.escapes import Escapes, hop_of
 from libevrpc.server.calls.overload import Ticket
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.withheld import is_withheld
@@ -125,6 +129,7 @@ class CallOwner(Protocol):
     in_flight: dict[int, ServerCall]
     context: Context
     settings: ServerSettings
+    escapes: Escapes
     peer: str
     abandoned: bool
     lock: threading.Lock
@@ -183,6 +188,7 @@ class CallCore:
         number: its key in `owner.in_flight`.
         deadline_s: monotonic instant at which the caller stops waiting.
         arrived_s, started_s, returned_s: when its stages began; 0: not yet.
+        thread: the id of the thread on which its run began.
         scope: links the handler's own calls to this one.
         controller: the handler's; None until it is needed, and once the call is released.
         on_cancel: cancels its task.
@@ -204,6 +210,7 @@ class CallCore:
         "returned_s",
         "scope",
         "started_s",
+        "thread",
     )
 
     owner: CallOwner
@@ -214,6 +221,7 @@ class CallCore:
     encoded_reply: Outcome | None
     on_cancel: Callable[[ServerCall], object] | None
     number: int
+    thread: int
     arrived_s: float
     deadline_s: float
     started_s: float
@@ -255,6 +263,7 @@ class CallCore:
 
     def begin_run(self) -> bool:
         """Note the start of the run; return False if the call has ended before."""
+        self.thread = get_ident()
         self.started_s = monotonic_s()  # before `in_flight` is read: rule 1
         return self.number in self.owner.in_flight
 
@@ -315,6 +324,8 @@ class ServerCall(CallCore):
         expired_at_caller: its caller has reported that its deadline has passed.
         missed_deadline: it has ended because of its deadline.
         offered_s, offer_pause_s: see `Moves`.
+        hop: the handler's own call whose error it has failed with, or that it was waiting for
+            shortly before its deadline.
         token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
         end_hooks: see `add_end_hook`; None if none was ever added.
@@ -333,6 +344,7 @@ class ServerCall(CallCore):
     offered_s = 0.0
     offer_pause_s = 0.0
     token_name = ""
+    hop: Hop | None = None
     stream: ServerStream | None = None
     call_log: ServerCallLog | None = None
     on_release: Callable[[ServerCall], object] | None = None
@@ -570,7 +582,7 @@ class ServerCall(CallCore):
     ) -> RpcError:
         """Return the error to send for an exception of the handler, or of encoding its reply.
 
-        It is logged, unless it is an `RpcError` of the handler.
+        It is logged, unless it is an `RpcError` that the handler has made.
         """
         if self.owner.abandoned:
             end_child(None if in_reply else exc)
@@ -583,6 +595,8 @@ class ServerCall(CallCore):
                 error = sent
                 if in_reply:
                     self.log_unsendable(error)
+                elif error.hop is not None and not self._has_lost_caller():
+                    error = self.owner.escapes.take(self.entry, error)
             elif failure is not None and controller and controller.code_is_set:
                 error = failure  # as with grpcio's base classes, which set a code and then raise
             elif in_reply and isinstance(exc, Exception):
@@ -598,7 +612,11 @@ class ServerCall(CallCore):
             if controller is not None and self.request.engine.features.streams:
                 with contextlib.suppress(TypeError, ValueError):  # the handler may set anything
                     fields.update(controller.response_fields)
-            return _sendable(error, fields)
+            sendable = _sendable(error, fields)
+            if (hop := hop_of(exc)) is not None:
+                self.hop = hop
+                sendable.origin = self.origin
+            return sendable
         except BaseException:  # noqa: BLE001 - it is logged
             log_failure(log, "error cannot be sent method=%s", self.entry.label)
             text = f"the handler has failed with {type(exc).__name__}, which cannot be sent"
@@ -606,6 +624,15 @@ class ServerCall(CallCore):
         finally:
             if failure is not None:  # its frames refer to the controller, which makes a cycle
                 failure.__traceback__ = None
+
+    def _has_lost_caller(self) -> bool:
+        """Return True if it was cancelled before its deadline, and so were its own calls."""
+        return self.cancelled and not self.missed_deadline
+
+    @property
+    def origin(self) -> str:
+        """The `RpcError.origin` for its caller."""
+        return "" if self.hop is None else self.hop.origin[:ORIGIN_CHARS_MAX]
 
     def finish_deferred(
         self, result: object, error: RpcError | None, controller: ServerController

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, deque
+from enum import StrEnum
 from typing import Literal, NamedTuple
 
 from libevrpc.clock import monotonic_s
@@ -37,6 +38,25 @@ class PastCall(NamedTuple):
     stages_s: Stages
     code: str
     text: str
+    origin: str = ""
+
+
+class Cause(StrEnum):
+    """Why calls fail, where their status does not say it."""
+
+    OVERLOAD = "overload"
+    NESTED = "nested"
+    """The handler's own call has failed, or has used up the time."""
+    TOKEN = "token"
+    """The caller is not authenticated, which is no fault of the server."""
+
+
+class Errors(NamedTuple):
+    """A kind of calls that need an operator's attention; `cause` is a `Cause` or a status."""
+
+    service: str
+    method: str
+    cause: str
 
 
 class CallHistory:
@@ -47,6 +67,7 @@ class CallHistory:
         errors: the same calls by service, method and status.
         refusals: the refused ones by service.
         faults: how many of the errors count against the server.
+        causes: these faults and the refused tokens, by their kinds.
     """
 
     def __init__(self) -> None:
@@ -56,6 +77,7 @@ class CallHistory:
         self.errors: Counter[tuple[str, str, str]] = Counter()
         self.refusals: Counter[str] = Counter()
         self.faults = 0
+        self.causes: Counter[Errors] = Counter()
         self._lock = threading.Lock()
 
     def add_slow(self, entry: MethodEntry, peer: str, stages_s: Stages) -> None:
@@ -72,6 +94,7 @@ class CallHistory:
         stages_s: Stages = _NO_STAGES,
         *,
         fault: bool = False,
+        cause: Cause | None = None,
     ) -> None:
         """Count and keep a call. Unknown methods have no name, or callers could add metrics."""
         service = ""
@@ -81,12 +104,15 @@ class CallHistory:
             method = entry.method
         code = error.code.name
         text = error.text[:TEXT_CHARS_MAX]
-        call = PastCall(monotonic_s(), f"{service}/{method}".strip("/"), peer, stages_s, code, text)
+        name = f"{service}/{method}".strip("/")
+        call = PastCall(monotonic_s(), name, peer, stages_s, code, text, error.origin)
         with self._lock:
             self.failed.append(call)
             self.endings[ending] += 1
             self.errors[service, method, code] += 1
             self.faults += fault
+            if fault or cause is Cause.TOKEN:
+                self.causes[Errors(service, method, cause or code)] += 1
             if ending == "refused":
                 self.refusals[service] += 1
 

@@ -9,6 +9,14 @@ from libevrpc.server.calls.call import ServerCall
 
 _STALE_ENTRIES_MAX = 64
 """An index is built anew once its ended calls outnumber the others by so many."""
+_NOTICE_SHARE, _NOTICE_S_MAX = 0.25, 0.1
+"""How long before its deadline a call is first looked at. An `Awaiting` must arrive before the
+caller's own deadline, which is earlier by the delay of the request."""
+
+
+def notice_s(arrived_s: float, deadline_s: float) -> float:
+    """Return when to look which call a handler is waiting for."""
+    return deadline_s - min(_NOTICE_S_MAX, _NOTICE_SHARE * (deadline_s - arrived_s))
 
 
 class CallIndex:
@@ -37,7 +45,7 @@ class CallIndex:
             numbers = list(in_flight)
         for number in numbers:
             if number >= first and (call := in_flight.get(number)) is not None:
-                self.deadlines.add(number, call.deadline_s)
+                self.deadlines.add(number, notice_s(call.arrived_s, call.deadline_s))
                 self._by_id.setdefault(call.request.correlation_id, []).append(number)
                 self._entries += 1
         self._last_number = last_number

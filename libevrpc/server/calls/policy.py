@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from math import inf
 
 from libevrpc.call.interception import Interceptor
+from libevrpc.call.nested import Dependencies
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
 from libevrpc.config.inifile import nearest
@@ -30,6 +31,7 @@ from libevrpc.protocols.events import (
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.chain import ServerChain
+from libevrpc.server.calls.escapes import Escapes
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
 from libevrpc.server.calls.overload import CallEnd, DeadlineLimiter
 from libevrpc.server.calls.stop_notice import StopNotice
@@ -59,6 +61,7 @@ class CallPolicy:
         context: the context variables at the server's start; each call runs in a copy.
         stop_notice: set once a stop has closed the ports, and new calls are refused.
         own_calls: adds the handlers' own calls of batched methods to their batches.
+        dependencies: by service. None is forgotten, like the counts of errors.
         lock: guards the limiters.
         callbacks: runs the callbacks that handlers have added for the end of their calls.
         gate: for `libevrpc.testing`: gets a call's method and what closes its connection, and
@@ -73,6 +76,8 @@ class CallPolicy:
         self.context = contextvars.Context()
         self.stop_notice = StopNotice()
         self.own_calls = OwnCalls(self.context, self.stop_notice)
+        self.dependencies: dict[str, Dependencies] = {}
+        self.escapes = Escapes(settings.edition)
         self.lock = threading.Lock()
         self.gate: Callable[[MethodEntry, Callable[[str], None]], RpcError | None] | None = None
         self.callbacks = SerialThread("libevrpc-callbacks", linger_s=0.2)
@@ -130,6 +135,7 @@ class CallPolicy:
             name = f"{entry.service}.{entry.method}"
             raise UsageError(f"an interceptor is async, so {name} must be `async def` too")
         entry.around = self.chain.compose(entry)
+        entry.dependencies = self.dependencies.setdefault(entry.service, entry.dependencies)
         if entry.batcher is not None:
             self.own_calls.add(entry)
 

@@ -14,7 +14,6 @@ from math import inf
 from typing import Protocol
 
 from libevrpc.balancing.faults import is_fault
-from libevrpc.balancing.hangs import NEARLY_ALL
 from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
@@ -34,8 +33,9 @@ from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import EndHooks
-from libevrpc.server.calls.history import CallHistory, Ending, Stages
-from libevrpc.server.calls.index import CallIndex
+from libevrpc.server.calls.endings import Interruption, Moved, count_end
+from libevrpc.server.calls.history import CallHistory, Cause
+from libevrpc.server.calls.index import CallIndex, notice_s
 from libevrpc.server.calls.internal import Connection, check_internal
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.calls.overload import WATCHED, Ticket
@@ -52,6 +52,13 @@ log = get_logger(__name__)
 STOPPING = "server is stopping"
 _CHECK_DEFERRED_S = 5.0
 """How often a call that `_outlives_deadline` is checked for a reply that was deferred since."""
+_NOTICE_AGAIN_S_MIN = 0.01
+"""A handler that waits is looked at again after half of the time left, while this much is left.
+Each time, its caller learns of one more hop."""
+_REFUSAL_CAUSES: Mapping[int, Cause] = {
+    Errno.LIMIT: Cause.OVERLOAD,
+    Errno.UNAUTHENTICATED: Cause.TOKEN,
+}
 _REPLY_ROOM_BYTES_MAX = 4096
 """No protocol's `reply_room_bytes` is larger."""
 
@@ -70,6 +77,9 @@ class TableOwner(Connection, Protocol):
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine.send_headers`. Thread-safe."""
+
+    def report_awaiting(self, request: Request, origin: str) -> None:
+        """See `ServerEngine`."""
 
     def limit_postponed(self) -> None:
         """Take no more requests while those of the postponed calls are too much."""
@@ -120,6 +130,7 @@ class CallHost:
         unfinished: the account of work. A call is in it from its admission until it has ended and
             its handler has returned, whatever becomes of its caller or its connection.
         inline_s: the time that slow inline handlers have blocked the loop.
+        is_watched: the server will look for stuck work; if not, a new call calls `begin_watch`.
     """
 
     settings: ServerSettings
@@ -134,6 +145,8 @@ class CallHost:
     calls: int = 0
     unfinished: dict[ServerCall, None] = field(default_factory=dict)
     inline_s: float = 0.0
+    is_watched: bool = False
+    begin_watch: Callable[[], object] = bool
     limits: CallLimits = field(init=False)
 
     def __post_init__(self) -> None:
@@ -163,66 +176,10 @@ class CallHost:
         call_log.on_request(peer, request_bytes, request.log_id, request.timeout_ms)
         return call_log
 
-    def count_end(self, call: ServerCall, outcome: Outcome) -> None:
-        """Add a call that has ended to the history, and cancel it if it was interrupted."""
-        peer = call.owner.peer
-        history = self.history
-        entry = call.entry
-        now_s = monotonic_s()
-        started_s = call.started_s or now_s
-        returned_s = call.returned_s or now_s
-        stages_s = Stages(started_s - call.arrived_s, returned_s - started_s, now_s - returned_s)
-        if isinstance(outcome, RpcError):
-            call.missed_deadline = call.expired_at_caller or _is_overdue(call, outcome, now_s)
-        if isinstance(outcome, _Moved):
-            history.add_move()
-            call.failed = True  # so that a limiter does not take its time for that of a run
-        elif isinstance(outcome, Interruption):
-            outcome.on_ended()
-            reason = call.cancel_error()
-            expired = reason.code is StatusCode.DEADLINE_EXCEEDED
-            ending: Ending = "expired" if expired else "cancelled"
-            fault = _ends_in_fault(call, outcome, now_s)
-            history.add_error(ending, entry, peer, reason, stages_s, fault=fault)
-            call.cancel(reason)
-            if expired and call.request.oneway and (count := entry.warnings.due(now_s)):
-                text = "one-way calls were given up at their deadline method=%s count=%d"
-                log.warning(text, entry.label, count)
-        elif isinstance(outcome, RpcError):
-            call.failed = True
-            fault = _ends_in_fault(call, outcome, now_s)
-            history.add_error("failed", entry, peer, outcome, stages_s, fault=fault)
-        elif now_s - call.arrived_s > self.settings.slow_call_s and not any(entry.streams):
-            history.add_slow(entry, peer, stages_s)
-
     def wake_stop(self) -> None:
         """Let a stopping loop check its work, unless more is left than the call that stops it."""
         if len(self.unfinished) <= 1:
             self.loop.wake()
-
-
-class Interruption(RpcError):  # noqa: N818 - it is never raised
-    """Ends a call whose handler has not: its deadline, its caller, its token or a stop.
-
-    Attributes:
-        answered: it is sent to the caller; otherwise it is only the reason in the log of calls.
-    """
-
-    answered = True
-
-    def on_ended(self) -> None:
-        """Decide what is sent, now that no thread can start the call any more."""
-
-    @classmethod
-    def silent(cls, reason: str) -> Interruption:
-        """Return the end of a call whose caller reads no answer."""
-        made = cls(StatusCode.CANCELLED, reason)
-        made.answered = False
-        return made
-
-
-class _Moved(Interruption):
-    """Ends a call that its client repeats at another process."""
 
 
 @replaceable
@@ -330,6 +287,7 @@ class TableCore:
         call.needs_recording = False
         call.arrived_s = self.poller.now_s
         call.deadline_s = call.arrived_s + timeout_s
+        call.thread = 0
         call.started_s = 0.0
         call.returned_s = 0.0
         call.scope = CallScope()
@@ -338,7 +296,9 @@ class TableCore:
         self.host.calls += 1
         entry.calls += 1
         self.in_flight[call.number] = call
-        self.host.unfinished[call] = None
+        self.host.unfinished[call] = None  # before `is_watched` is read: the watch does the reverse
+        if not self.host.is_watched:
+            self.host.begin_watch()
         if call.deadline_s < self.next_deadline_s:
             self.set_timer(call.deadline_s)
         return call
@@ -391,6 +351,7 @@ class CallTable(TableCore):
         "_timer",
         "abandoned",
         "credentials",
+        "escapes",
         "lock",
         "peer",
         "settings",
@@ -401,6 +362,7 @@ class CallTable(TableCore):
     ) -> None:
         super().__init__(owner, host, host.loop.poller, host.policy.context, host.limits)
         self.settings = host.settings
+        self.escapes = host.policy.escapes
         self.peer = peer
         self.credentials = credentials
         self.abandoned = False
@@ -530,7 +492,8 @@ class CallTable(TableCore):
         entry = self.host.methods.find(*request.head.name, request.streams)
         internal = isinstance(entry, MethodEntry) and entry.internal
         fault = not internal and error.errno != Errno.STOPPING and is_fault(error)
-        self.host.history.add_error("refused", entry, self.peer, error, fault=fault)
+        cause = None if internal else _REFUSAL_CAUSES.get(error.errno)
+        self.host.history.add_error("refused", entry, self.peer, error, fault=fault, cause=cause)
         if not internal and (call_log := self.host.log_request(request, self.peer)):
             call_log.on_reply(error)
         if error.code is StatusCode.UNAUTHENTICATED and error.errno == Errno.STOPPING:
@@ -544,7 +507,7 @@ class CallTable(TableCore):
         """Check, count, log and release a call that has ended; return what to send, if anything."""
         try:
             outcome = call.within_limit(outcome)
-            self.host.count_end(call, outcome)
+            count_end(self.host.history, call, outcome)
             if (limiter := call.entry.deadline_limiter) is not None:
                 self.host.policy.watch(limiter, call, not isinstance(outcome, RpcError))
             if not call.started_s:
@@ -734,7 +697,7 @@ class CallTable(TableCore):
             if offer := moves.take(call, number, self.poller.now_s):
                 text = f"the call moves to process {number}, which is idle"
                 self.finish(
-                    call, _Moved.from_errno(Errno.LIMIT, text, {MOVED_FIELD: idle_field(offer)})
+                    call, Moved.from_errno(Errno.LIMIT, text, {MOVED_FIELD: idle_field(offer)})
                 )
                 call.after_run(None)
 
@@ -770,12 +733,13 @@ class CallTable(TableCore):
         self.lock = Lock()  # a thread of the parent may hold the old one
         self.in_flight.clear()
 
-    def set_timer(self, deadline_s: float) -> None:
-        """Look for expired calls at this instant."""
+    def set_timer(self, deadline_s: float, *, is_exact: bool = False) -> None:
+        """Look at the calls shortly before the deadline of a new one, or at an exact instant."""
+        at_s = deadline_s if is_exact else notice_s(self.poller.now_s, deadline_s)
         if self._timer is not None:
             self.host.loop.cancel(self._timer)
         self.next_deadline_s = deadline_s
-        self._timer = self.host.loop.call_at(deadline_s, self._expire)
+        self._timer = self.host.loop.call_at(at_s, self._expire)
 
     def _expire(self) -> None:
         self.next_deadline_s = inf
@@ -785,12 +749,16 @@ class CallTable(TableCore):
             for call in deadlines.pop_due(self.poller.now_s):
                 if call.request.oneway and self.postponed and self.postponed.keeps(call):
                     continue  # `resume` renews its deadline
-                if self._is_closed and _outlives_deadline(call):
+                if self.poller.now_s < call.deadline_s:
+                    deadlines.add(
+                        call.number, _report_awaiting(self.owner, call, self.poller.now_s)
+                    )
+                elif self._is_closed and _outlives_deadline(call):
                     deadlines.add(call.number, self.poller.now_s + _CHECK_DEFERRED_S)
                 else:
                     self.finish(call, Interruption.from_errno(Errno.TIMED_OUT, EXPIRED))
             if (earliest_s := deadlines.earliest_s()) < self.next_deadline_s:
-                self.set_timer(earliest_s)
+                self.set_timer(earliest_s, is_exact=True)
         self.free_memory()
 
     def free_memory(self) -> None:
@@ -828,25 +796,16 @@ def _outlives_deadline(call: ServerCall) -> bool:
     return not (call.entry.around or call.entry.limiter or call.returned_s)
 
 
+def _report_awaiting(connection: TableOwner, call: ServerCall, now_s: float) -> float:
+    """Send the caller the call that the handler is waiting for; return when to look again."""
+    reported = call.origin
+    call.hop = call.scope.awaited_hop()
+    if call.origin != reported:
+        connection.report_awaiting(call.request, call.origin)
+    left_s = call.deadline_s - now_s
+    looks_again = call.scope.awaited is not None and left_s >= _NOTICE_AGAIN_S_MIN
+    return call.deadline_s - left_s / 2 if looks_again else call.deadline_s
+
+
 def _on_stream_end(call: ServerCall, _: object) -> None:
     call.owner.finish(call, Interruption.silent("cancelled by the caller"))
-
-
-def _is_overdue(call: ServerCall, error: RpcError, now_s: float) -> bool:
-    """Return True if a call ends with this error because it has used up its time here."""
-    # A caller's deadline is a little earlier than the server's, so it often arrives as a cancel.
-    is_late = now_s - call.arrived_s >= NEARLY_ALL * (call.deadline_s - call.arrived_s)
-    return is_late and (
-        isinstance(error, Interruption) or error.code is StatusCode.DEADLINE_EXCEEDED
-    )
-
-
-def _ends_in_fault(call: ServerCall, error: RpcError, now_s: float) -> bool:
-    """Return True if the error with which a call ends counts against the server."""
-    if error.errno == Errno.STOPPING:
-        return False
-    if call.was_postponed and (isinstance(error, Interruption) or not call.started_s):
-        return False
-    if _is_overdue(call, error, now_s):
-        return not (call.started_s and any(call.entry.streams))  # a stream may be meant to last
-    return not isinstance(error, Interruption) and is_fault(error)

@@ -407,6 +407,12 @@ class Session(SessionCore):
         """Offer the client to move a call."""
         self._engines.binding_of(request.engine).act(request.engine.offer_move, offer)
 
+    def report_awaiting(self, request: Request, origin: str) -> None:
+        """See `TableOwner`."""
+        if not (request.oneway or self.transport.closed):
+            engine = request.engine
+            self._engines.binding_of(engine).act(engine.report_awaiting, request, origin)
+
     def send_goaway(self) -> None:
         """See `TableOwner`."""
         self.lifetime.send_goaway(IDLE)

@@ -451,11 +451,15 @@ def _step(
 
 
 class TaskBatcher(Batcher):
-    """Runs the batches of an async handler, each as a task. On one asyncio loop."""
+    """Runs the batches of an async handler, each as a task. On one asyncio loop.
+
+    Attributes:
+        running: the task of the batch that runs, if any.
+    """
 
     def __init__(self, turns: Turns) -> None:
         super().__init__(turns)
-        self._running: asyncio.Task[list[Any]] | None = None
+        self.running: asyncio.Task[list[Any]] | None = None
         self._awaited: set[Item] = set()  # the items of that batch whose calls still wait
         self._start: asyncio.Handle | None = None
         # The groups keep the order of the items. This queue only decides which ones are skipped.
@@ -476,7 +480,7 @@ class TaskBatcher(Batcher):
         if item.call is not None:
             item.ticket = item.call.ticket()
             self._queue.add(item.ticket)
-        if self._running is None and (
+        if self.running is None and (
             self._start is None or len(self._groups[item.key]) == self.batching.size_max
         ):
             self._plan(0.0)
@@ -498,9 +502,9 @@ class TaskBatcher(Batcher):
             self._queue.remove(item.call, monotonic_s(), item.call.missed_deadline)
         if item in self._awaited:
             self._awaited.remove(item)
-            if self._running is not None and not self._awaited:
-                self._running.cancel()
-                return self._running
+            if self.running is not None and not self._awaited:
+                self.running.cancel()
+                return self.running
         return None
 
     def _may_run(self, item: Item) -> bool:
@@ -537,8 +541,8 @@ class TaskBatcher(Batcher):
             self._queue.note_idle()
         context = self._new_context(batch[0].declared)
         self._awaited = set(batch)
-        self._running = asyncio.create_task(self._results_in_turn(batch), context=context)
-        self._running.add_done_callback(functools.partial(self._deliver, batch))
+        self.running = asyncio.create_task(self._results_in_turn(batch), context=context)
+        self.running.add_done_callback(functools.partial(self._deliver, batch))
 
     async def _results_in_turn(self, batch: list[Item]) -> list[Any]:
         from libevrpc.net.asyncio_bridge import Waiter
@@ -550,7 +554,7 @@ class TaskBatcher(Batcher):
             return await self._results(batch)
 
     def _deliver(self, batch: list[Item], task: asyncio.Task[list[Any]]) -> None:
-        self._running = None
+        self.running = None
         self._awaited = set()
         _note_returns(self._queue, batch)
         cancelled = [item.cancel_error() for item in batch if task.cancelled()]

@@ -19,15 +19,16 @@ class CoroutineRunner:
     """Runs calls as tasks. Thread-safe.
 
     Args:
-        loop: the program's; None: a new one on a thread of its own, by uvloop if that is installed.
+        loop: the running one; None: a new one on its own thread, by uvloop if it is installed.
 
     Attributes:
         loop: runs the tasks.
         tasks: of the calls whose handlers may be running. On the loop.
+        thread: the id of the loop's thread.
         may_make_turns: False once an `AsyncioHandover` has found an unsafe signal handler.
     """
 
-    __slots__ = ("_stopped", "_thread", "loop", "may_make_turns", "tasks")
+    __slots__ = ("_stopped", "_thread", "loop", "may_make_turns", "tasks", "thread")
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
         self.loop = loop or _new_loop()
@@ -35,6 +36,7 @@ class CoroutineRunner:
         self.may_make_turns = True
         self._stopped = False
         self._thread: threading.Thread | None = None
+        self.thread = threading.get_ident()
         if loop is None:
             self._thread = threading.Thread(target=self._run, name="libevrpc-asyncio", daemon=True)
             self._thread.start()
@@ -115,6 +117,7 @@ class CoroutineRunner:
             self.loop.stop()
 
     def _run(self) -> None:
+        self.thread = threading.get_ident()
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
             while not self._stopped:
                 # asyncio passes these on from any task, also from one that a handler has made.

@@ -13,7 +13,7 @@ from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.listener import is_loopback
 from libevrpc.server.calls.call import running_call
 from libevrpc.server.membership.readiness import NOT_REGISTERED, Readiness, ReadyCheck
-from libevrpc.server.membership.registration import Registration, Standing
+from libevrpc.server.membership.registration import NewDigests, Registration, Standing
 from libevrpc.server.membership.steering import Overrides, SteeredServer, Steering, wait_until_idle
 from libevrpc.server.monitoring.totals import Totals
 from libevrpc.server.ports import Ports, Sockets, bound_addresses, bound_host
@@ -24,6 +24,9 @@ from libevrpc.server.state import PublicServer, ServerState
 class Membership:
     """Combines the services, readiness and steering of a server, and announces them. Thread-safe.
 
+    Args:
+        why_stuck: see `StuckWatch`.
+
     Attributes:
         steering: carries out the commands of operators.
 
@@ -32,7 +35,12 @@ class Membership:
     """
 
     def __init__(
-        self, server: PublicServer, state: ServerState, ports: Ports, ready_check: ReadyCheck | None
+        self,
+        server: PublicServer,
+        state: ServerState,
+        ports: Ports,
+        ready_check: ReadyCheck | None,
+        why_stuck: Callable[[], str],
     ) -> None:
         # The settings cannot check this: `serve` loads them before the program adds a registry.
         if server.settings.ready_needs_registry and not server.settings.registry.strip():
@@ -44,13 +52,14 @@ class Membership:
         self._server = server
         self._state = state
         self._ports = ports
+        self._why_stuck = why_stuck
         self._offers: Mapping[str, Offer] = {}
         self._removed: set[str] = set()
         # Children get only the values that `announce` has changed: a spawned one reads its own.
         self._announced: dict[str, object] = {}
         self._publish: Callable[[bool], object] | None = None
         self._registration: Registration | None = None
-        self._readiness = Readiness(ready_check, self._announce)
+        self._readiness = Readiness(ready_check, self.announce)
         self._set_ready_calls = 0  # Children notice a repeated `set_ready` by this count.
         self._parent_state: dict[str, Any] = {}  # In a child, this is what the parent sent last.
         steered = SteeredServer(
@@ -59,13 +68,15 @@ class Membership:
             ready=lambda: self._readiness.ready,
             services=self._services_in_use,
             addresses=self._registered_addresses,
-            announce=self._announce,
+            announce=self.announce,
         )
         self.steering = Steering(steered)
 
     # -- joining and leaving ------------------------------------------------------------
 
-    def prepare(self, sockets: Sockets, advertise: str, totals: Callable[[], Totals]) -> None:
+    def prepare(
+        self, sockets: Sockets, advertise: str, totals: Callable[[], Totals], digests: NewDigests
+    ) -> None:
         """Make the registration of the first address, if the server has a registry.
 
         Raises:
@@ -83,6 +94,7 @@ class Membership:
                 self._server.statistics,
                 totals,
                 loopback=all(map(is_loopback, hosts)),
+                new_digests=digests,
             )
 
     def join(self, wait_for: Callable[[Awaitable[object]], object]) -> None:
@@ -125,7 +137,8 @@ class Membership:
         """Return how the server offers its services at present."""
         overrides = self.steering.overrides
         settings = overrides.over(self._server.settings)
-        return Standing(settings, overrides.drained, self._readiness.ready, self.awaits_registry)
+        is_ready = self._readiness.ready and not self._why_stuck()
+        return Standing(settings, overrides.drained, is_ready, self.awaits_registry)
 
     def why_not_ready(self) -> str:
         """Return why readiness probes fail, or an empty string if they pass."""
@@ -139,7 +152,7 @@ class Membership:
             return "drained"
         if not self._readiness.ready:
             return "not ready"
-        return ""
+        return self._why_stuck()
 
     def _services_in_use(self) -> list[str]:
         """Return the services for which clients choose this server at present."""
@@ -191,7 +204,7 @@ class Membership:
         self._readiness.set(ready)
         # A child may have changed its own readiness, so the parent repeats an unchanged value.
         if self._state.group is not None:
-            self._announce()
+            self.announce()
 
     def drain(self, force: bool, wait_s: float) -> bool:
         """Direct clients to other servers; see `RpcServer.drain`."""
@@ -220,7 +233,8 @@ class Membership:
         checked = adjusted(self._server.settings, {"share_percent": percent}).share_percent
         self.steering.steer(SteerRequest(command="share", value=checked, reset=percent is None))
 
-    def _announce(self) -> None:
+    def announce(self) -> None:
+        """Announce the present standing."""
         with self._state.change_lock:
             self._announce_under_lock()
 
@@ -238,7 +252,7 @@ class Membership:
     def use_ready_check(self, check: ReadyCheck, name: str) -> None:
         """Give a server without a `ready_check` this one, before its start."""
         wanted = self._readiness.wanted
-        self._readiness = Readiness(check, self._announce, name)
+        self._readiness = Readiness(check, self.announce, name)
         self._readiness.wanted = wanted
 
     def publish_readiness(self, publish: Callable[[bool], object]) -> None:

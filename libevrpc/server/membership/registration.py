@@ -37,6 +37,9 @@ _LOOPBACK_NAMES = (
 )
 """Names of loopback addresses in hosts files; `x.localhost` is one by RFC 6761."""
 
+NewDigests = Callable[[], Callable[[], bytes]]
+"""Returns a function that makes the digest for each report to one cluster of centers."""
+
 
 @dataclass(frozen=True, slots=True)
 class Standing:
@@ -78,6 +81,7 @@ class Registration:
         totals: Callable[[], Totals] = Totals,
         *,
         loopback: bool = False,
+        new_digests: NewDigests = lambda: bytes,
     ) -> None:
         targets = parse_targets(settings.registry)
         address = settings.advertise or listen_address
@@ -87,9 +91,12 @@ class Registration:
         self._registrars = [open_registrar(each, settings) for each in targets]
         self._statistics = statistics
         self._tags: tuple[str, ...] = ()
+        digests = [new_digests() if each.scheme == "center" else bytes for each in targets]
         self._samples: list[Callable[[], LoadSample]] = [
-            LoadSampler(statistics, settings.workers, totals).sample if statistics else _no_load
-            for _ in targets
+            LoadSampler(statistics, settings.workers, totals, each).sample
+            if statistics
+            else _no_load
+            for each in digests
         ]
 
     @property

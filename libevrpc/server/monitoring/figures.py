@@ -64,6 +64,7 @@ class Figures:
         methods, errors: by service and method; errors also by status.
         families: the metrics that the program has added, if they were asked for.
         processes: those that it is the sum of; empty for one process.
+        stuck: `Stuck.total`.
     """
 
     counts: ServerStatistics = field(default_factory=lambda: summed([]))
@@ -72,9 +73,10 @@ class Figures:
     errors: dict[tuple[str, str, str], int] = field(default_factory=dict)
     families: Sequence[Family] = ()
     processes: Sequence[ProcessRow] = ()
+    stuck: int = 0
 
     def packed(self) -> tuple[Any, ...]:
-        """Return them in the types of msgpack, except for `counts.unfinished`.
+        """Return them in the types of msgpack, except for `counts.unfinished` and `stuck`.
 
         A parent spawns children of a newer release after an upgrade, and the parents of 0.3.0 read
         exactly these values. So a further counter travels in a message of its own.
@@ -83,7 +85,7 @@ class Figures:
         return astuple(self.counts)[:-1], self.state, *tables, self.families, self.processes
 
     @classmethod
-    def unpacked(cls, values: tuple[Any, ...], unfinished: int) -> Figures:
+    def unpacked(cls, values: tuple[Any, ...], unfinished: int, stuck: int = 0) -> Figures:
         """Return the figures that `packed` has returned, after msgpack has read them as tuples."""
         (*counters, times, moved), state, methods, errors, families, processes = values
         counters += tuple(MethodStatistics(*each) for each in times), moved
@@ -95,6 +97,7 @@ class Figures:
             dict(errors),
             [Family(*each) for each in families],
             [ProcessRow(*each) for each in processes],
+            stuck,
         )
 
     def ended(self) -> Figures:
@@ -102,7 +105,8 @@ class Figures:
         methods = {
             key: each._replace(in_flight=0, limit=None) for key, each in self.methods.items()
         }
-        return replace(self, counts=totals_of(self.counts), state=STATES[-1], methods=methods)
+        counts = totals_of(self.counts)
+        return replace(self, counts=counts, state=STATES[-1], methods=methods, stuck=0)
 
 
 def added(parts: Iterable[Figures]) -> Figures:
@@ -115,4 +119,5 @@ def added(parts: Iterable[Figures]) -> Figures:
         for name, each in part.methods.items():
             methods[name] = methods[name].plus(each) if name in methods else each
     state = min((part.state for part in parts), key=STATES.index, default=STATES[-1])
-    return Figures(summed([part.counts for part in parts]), state, methods, dict(errors))
+    counts = summed([part.counts for part in parts])
+    return Figures(counts, state, methods, dict(errors), stuck=sum(part.stuck for part in parts))

@@ -13,22 +13,31 @@ from libevrpc.errors import RpcError
 from libevrpc.observe.metrics import Histogram, Metric, exposition, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Pages
-from libevrpc.protocols.http.report import Report, Table, render
+from libevrpc.protocols.http.report import Lines, Report, Table, render
 from libevrpc.server.calls.history import PastCall
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.calls.overload import DeadlineLimiter
 from libevrpc.server.membership.registration import Standing
 from libevrpc.server.monitoring.figures import Figures, MethodFigures, ProcessRow
+from libevrpc.server.monitoring.running import RunningCall
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.monitoring.totals import bucket_bound_s
+from libevrpc.server.monitoring.watch import StuckWatch
 from libevrpc.server.thread_pool import PoolThread
+
+_RUNNING = (
+    "STUCK: the handler has long outlived its deadline, or the asyncio loop is blocked. A stack"
+    " begins with the line that runs or waits now."
+)
+_FAILED = "The origin is the nested call in which the failure began."
 
 
 class Whole(NamedTuple):
-    """Several processes: their common address, and `Parent.gather`."""
+    """Several processes: their common address, and two methods of `Parent`."""
 
     address: str
     gather: Callable[[bool], Figures]
+    gather_running: Callable[[], list[RunningCall] | None]
 
 
 class Monitor:
@@ -36,7 +45,7 @@ class Monitor:
 
     Args:
         address: names this process in the titles.
-        shows_error_texts: /rpcz has the texts of errors, and not only their codes.
+        shows_error_texts: /rpcz has stacks and the texts of errors, and not only their codes.
     """
 
     def __init__(
@@ -45,8 +54,10 @@ class Monitor:
         pool: Sequence[PoolThread],
         counts: ServerStatistics,
         standing: Standing,
+        watch: StuckWatch,
         shows_error_texts: bool,
     ) -> None:
+        self._watch = watch
         self._address = address
         self._shows_error_texts = shows_error_texts
         self._pool, self._counts, self._standing = pool, counts, standing
@@ -75,13 +86,14 @@ class Monitor:
             for name, each in self._pool[0].calls.methods.by_name.items()
             if not each.internal
         }
-        return Figures(self._counts, self._state(), methods, dict(errors))
+        stuck = self._watch.stuck.total
+        return Figures(self._counts, self._state(), methods, dict(errors), stuck=stuck)
 
     def page(self, request: HttpRequest, pages: Pages, whole: Whole | None = None) -> HttpReply:
         """Return the page that the request names; with `whole`, that of all processes."""
         path = request.head.path
         if path in ("/connections", "/rpcz"):
-            report = self._connections() if path == "/connections" else self._past_calls()
+            report = self._connections() if path == "/connections" else self._calls(whole)
             return render(request, report, pages.menu)
         try:
             figures = whole.gather(path == "/metrics") if whole else self.figures()
@@ -121,6 +133,7 @@ class Monitor:
             "share_percent": self._standing.settings.share_percent or None,
             "edition": self._settings.edition,
             "unfinished": counts.unfinished,
+            "stuck": figures.stuck,
         }
         rows = [
             (
@@ -151,7 +164,21 @@ class Monitor:
             f"Connections of {self._address}", facts, [Table("connections", columns, rows)]
         )
 
-    def _past_calls(self) -> Report:
+    def _running_calls(self, whole: Whole | None) -> Table:
+        note = _RUNNING
+        rows = whole.gather_running() if whole else None
+        if rows is None:
+            rows = self._watch.list_running()
+            note += " The other processes are missing: ask each at its own port." * bool(whole)
+        else:
+            rows.sort(key=lambda row: row.state != "STUCK")
+            note += " This table has all processes that answer."
+        if not self._shows_error_texts:
+            note += " Like the texts of errors, stacks are only in this server's log."
+        shown = [(*row[:-1], Lines(row.stack if self._shows_error_texts else ())) for row in rows]
+        return Table("running_calls", " ".join(RunningCall._fields), shown, note, alarms=["STUCK"])
+
+    def _calls(self, whole: Whole | None) -> Report:
         def row(call: PastCall) -> tuple[Any, ...]:
             stages_ms = (each * 1000.0 for each in call.stages_s)
             outcome = call.code, call.text if self._shows_error_texts else ""
@@ -161,15 +188,18 @@ class Monitor:
                 call.peer,
                 *stages_ms,
                 *outcome,
+                call.origin,
             )
 
         failed = [call for each in self._pool for call in each.calls.history.failed.copy()]
         slow = [call for each in self._pool for call in each.calls.history.slow.copy()]
         columns = "age_s method peer queue_ms handler_ms reply_ms"
         note = f"Longer than {self._settings.slow_call_s * 1000:g} ms (slow_call_s)."
+        failed_rows = [*map(row, sorted(failed)[::-1])]
         tables = (
-            Table("failed_calls", f"{columns} code text", [*map(row, sorted(failed)[::-1])]),
-            Table("slow_calls", columns, [row(each)[:-2] for each in sorted(slow)[::-1]], note),
+            self._running_calls(whole),
+            Table("failed_calls", f"{columns} code text origin", failed_rows, _FAILED),
+            Table("slow_calls", columns, [row(each)[:-3] for each in sorted(slow)[::-1]], note),
         )
         names = "failed", "refused", "expired", "cancelled"
         facts = {name: getattr(self._counts, name) for name in names}
@@ -202,6 +232,7 @@ class Monitor:
         )
         yield single("server_calls_waiting", "Calls that wait for a worker", counts.waiting)
         yield single("server_calls_unfinished", "Calls that a stop waits for", counts.unfinished)
+        yield single("server_calls_stuck", "Stuck handlers and blocked loops", figures.stuck)
         yield single("server_calls_moved_total", "Calls sent to an idle process", counts.moved)
         yield single("server_worker_threads", "Workers started", counts.worker_threads)
         yield single("server_worker_busy_seconds_total", "Time in calls", counts.worker_busy_s)

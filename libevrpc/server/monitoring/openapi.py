@@ -30,6 +30,7 @@ _ERROR_SCHEMA = {
                 "errno": {"type": "integer"},
                 "text": {"type": "string"},
                 "details": {"type": "object", "additionalProperties": {"type": "string"}},
+                "origin": {"type": "string"},
             },
         }
     },

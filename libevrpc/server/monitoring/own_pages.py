@@ -10,7 +10,9 @@ from libevrpc.observe.metrics import Family, families_of
 from libevrpc.protocols.http.pages import MonitorPage, Pages
 from libevrpc.server.membership.registration import Standing
 from libevrpc.server.monitoring.figures import Figures
+from libevrpc.server.monitoring.running import RunningCall
 from libevrpc.server.monitoring.statistics import ServerStatistics
+from libevrpc.server.monitoring.watch import StuckWatch
 from libevrpc.server.services.offers import Offer
 from libevrpc.server.thread_pool import PoolThread
 
@@ -20,12 +22,13 @@ if TYPE_CHECKING:
 
 
 class ChildPlace(NamedTuple):
-    """One of several processes: `address` and `ports` are its own; `gather` is of its `Parent`."""
+    """One of several processes: `address` and `ports` are its own; the rest is of its `Parent`."""
 
     number: int
     address: str
     ports: list[int | str]
     gather: Callable[[bool], Figures]
+    gather_running: Callable[[], list[RunningCall] | None]
 
 
 class OwnPages:
@@ -45,7 +48,9 @@ class OwnPages:
         settings: ServerSettings,
         read: Callable[[], tuple[str, Sequence[PoolThread], ServerStatistics, Standing]],
         offers: Callable[[], Mapping[str, Offer]],
+        watch: StuckWatch,
     ) -> None:
+        self._watch = watch
         self._read = read
         self._offers = offers
         self._needs_token = bool(settings.token_file)
@@ -72,7 +77,7 @@ class OwnPages:
         address, pool, counts, standing = self._read()
         child = self.child
         name = address if child is None else f"{child.address} (process {child.number})"
-        return address, Monitor(name, pool, counts, standing, self.shows_error_texts)
+        return address, Monitor(name, pool, counts, standing, self._watch, self.shows_error_texts)
 
     def _page(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.monitor import Whole
@@ -81,7 +86,7 @@ class OwnPages:
         child = self.child
         if child is None or request.port in child.ports:
             return monitor.page(request, self.pages)
-        return monitor.page(request, self.pages, Whole(address, child.gather))
+        return monitor.page(request, self.pages, Whole(address, child.gather, child.gather_running))
 
     def _openapi(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.openapi import openapi_page

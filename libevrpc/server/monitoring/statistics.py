@@ -123,9 +123,12 @@ class LoadSampler:
         statistics: Callable[[], ServerStatistics],
         workers: int,
         totals: Callable[[], Totals] = Totals,
+        digest: Callable[[], bytes] = bytes,
     ) -> None:
         """Begin to measure a server that has had no calls yet."""
         self._statistics, self._totals = statistics, totals
+        self._make_digest = digest
+        self._digest = b""
         self._processors = _usable_processors()
         self._quota = CpuQuota()
         self._then_s = monotonic_s()
@@ -158,6 +161,7 @@ class LoadSampler:
             waiting=statistics.waiting,
             recent_calls=self._services.recent,
             unfinished=statistics.unfinished,
+            digest=self._digest,
         )
 
     def _measure(self, statistics: ServerStatistics, totals: Totals, now_s: float) -> None:
@@ -176,6 +180,7 @@ class LoadSampler:
             self._host_load,
         )
         self._services.measure(now_s, totals.services)
+        self._digest = self._make_digest()
         self._qps = max(0, statistics.calls - self._calls) / span_s
         self._then_s, self._calls, self._inline_s = now_s, statistics.calls, totals.inline_s
 

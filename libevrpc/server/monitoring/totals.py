@@ -14,7 +14,7 @@ from libevrpc.observe.metrics import BUCKETS_S, Histogram
 from libevrpc.server.services.methods import MethodTable
 from libevrpc.server.thread_pool import PoolThread
 
-_STEP_S = 10.0
+STEP_S = 10.0
 """Old calls leave the recent ones in steps of this length, so that few totals are kept."""
 
 
@@ -114,7 +114,7 @@ class ServiceMeter:
             calls = max(0, totals.admitted - last.admitted)
             rates[name] = calls / span_s, (totals.errors - last.errors) / span_s
             recent[name] = _calls_between(oldest.get(name, nothing), totals)
-        if now_s - steps[-1][0] >= _STEP_S:
+        if now_s - steps[-1][0] >= STEP_S:
             steps.append((now_s, dict(services)))
         self.rates, self.recent = rates, recent
         self._then_s, self._last = now_s, services

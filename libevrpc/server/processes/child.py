@@ -21,6 +21,7 @@ from math import inf
 from typing import Any
 
 import msgpack
+import psutil
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, RpcError, StatusCode
@@ -34,6 +35,7 @@ from libevrpc.observe.metrics import Family
 from libevrpc.server.hooks import StartInterrupted
 from libevrpc.server.membership.steering import Steering
 from libevrpc.server.monitoring.figures import Figures
+from libevrpc.server.monitoring.running import RunningCall
 from libevrpc.server.processes.child_exit import limit_exit
 from libevrpc.server.processes.forks import reset_signals_in_children
 from libevrpc.server.processes.index import set_process_index
@@ -59,6 +61,8 @@ class ChildServer:
         apply: takes over what the parent has changed since its start.
         stop, wait: as those of `RpcServer`.
         figures, families: return those of this process; the latter are the program's own metrics.
+        list_running: see `StuckWatch`.
+        memory_bytes_max: the setting `process_memory_bytes_max`.
         exit_s: how long a stop may take beyond `drain_s`.
         abort: makes a stop end at once.
         stop_drain_s: returns the `drain_s` of the stop; None until `stop` is called.
@@ -77,6 +81,8 @@ class ChildServer:
     wait: Callable[[float], bool]
     figures: Callable[[], Figures]
     families: Callable[[], Sequence[Family]]
+    list_running: Callable[[], list[RunningCall]]
+    memory_bytes_max: int
     exit_s: float
     abort: Callable[[], None]
     stop_drain_s: Callable[[], float | None]
@@ -95,14 +101,25 @@ class ChildServer:
 
 
 class Parent:
-    """A child's end of the socket to its parent. Thread-safe."""
+    """A child's end of the socket to its parent. Thread-safe.
 
-    def __init__(self, sock: socket.socket) -> None:
+    Args:
+        stop_child: begins the stop of this process alone.
+
+    Attributes:
+        unfinished, stuck: of all processes; they arrive before their other figures.
+        is_current: it is no parent of 0.3.0, which ignores the messages that it does not know.
+    """
+
+    def __init__(self, sock: socket.socket, stop_child: Callable[[], object] = bool) -> None:
+        self._stop_child = stop_child
         self._sock = sock
         self._lock = threading.Lock()
         self._numbers = itertools.count()
         self.answers: dict[int, Inbox[tuple[int, Any]]] = {}
-        self.unfinished = 0  # of all processes; it arrives before their figures
+        self.unfinished = 0
+        self.stuck = 0
+        self.is_current = False
 
     def send(self, *message: object) -> None:
         """Send a message."""
@@ -121,7 +138,21 @@ class Parent:
             RpcError: the parent does not answer, or the figures are too long.
         """
         answer = self._ask(_GATHER_S, "gather", with_families)
-        return Figures.unpacked(msgpack.unpackb(answer, use_list=False), self.unfinished)
+        values = msgpack.unpackb(answer, use_list=False)
+        return Figures.unpacked(values, self.unfinished, self.stuck)
+
+    def gather_running(self) -> list[RunningCall] | None:
+        """Return the running calls of all processes; None if the parent does not send them."""
+        with contextlib.suppress(RpcError):
+            if self.is_current:
+                answer = self._ask(_GATHER_S, "gather_running")
+                return [RunningCall(*each) for each in msgpack.unpackb(answer, use_list=False)]
+        return None
+
+    def replace_child(self, reason: str) -> None:
+        """Stop this process, so that the parent logs the reason and starts another."""
+        self.send("error", reason)
+        self._stop_child()
 
     def _ask(self, timeout_s: float, question: str, *arguments: object) -> Any:
         number = next(self._numbers)
@@ -161,11 +192,12 @@ class _Child:
         self._server = server
         self._number = number
         self._sock = sock
-        self._parent = Parent(sock)
+        self._parent = Parent(sock, self._ask_for_stop)
         self._stops: list[float | None] = []  # requests to stop, each with its `drain_s`
         self._started = False
         self._stopping = False
         self._abort_at_s = inf
+        self._memory_bytes_max = server.memory_bytes_max or inf
         self._pipe = SignalPipe()
         # The program's collectors may be slow, and a silent main thread counts as frozen.
         self._collecting = SerialThread("libevrpc-metrics")
@@ -208,7 +240,21 @@ class _Child:
             if monotonic_s() >= report_at_s:
                 report_at_s = monotonic_s() + REPORT_S
                 self._report(0)
+                if excess := self._excess_memory():
+                    self._parent.send("too_large", excess)
         self._report(0)
+
+    def _excess_memory(self) -> str:
+        """Describe the memory the first time that it is above its limit; otherwise return ""."""
+        limit = self._memory_bytes_max
+        if (
+            limit == inf
+            or not self._started
+            or (used := psutil.Process().memory_info().rss) <= limit
+        ):
+            return ""
+        self._memory_bytes_max = inf
+        return f"{used} bytes of memory, more than process_memory_bytes_max = {limit}"
 
     def _advance_stop(self) -> None:
         """Begin a stop that was requested, and abort one that has taken too long."""
@@ -229,6 +275,7 @@ class _Child:
         """Act on a message of the parent; return False if the server cannot start."""
         match message:
             case "state", state:
+                self._parent.is_current = "gathers_running" in state
                 self._server.apply(state)
                 return self._started or self._stopping or self._start()
             case "report", asked, with_families:
@@ -239,6 +286,10 @@ class _Child:
                 answers.put((code, answer))
             case "unfinished", count:
                 self._parent.unfinished = count
+            case "stuck", count:
+                self._parent.stuck = count
+            case "list_running", asked:
+                self._parent.send("running", asked, self._server.list_running())
             case "stop", drain_s:
                 self._stops.append(drain_s)
             case ["abort"]:
@@ -246,9 +297,12 @@ class _Child:
                 self._server.abort()
         return True
 
-    def _on_sigterm(self, *_: object) -> None:
+    def _ask_for_stop(self) -> None:
         self._stops.append(None)
         self._pipe.wake()
+
+    def _on_sigterm(self, *_: object) -> None:
+        self._ask_for_stop()
         self._server.interrupt_hooks()
 
     def _start(self) -> bool:
@@ -263,6 +317,9 @@ class _Child:
             address = self._server.start(self._number, self._parent)
             self._report(0)  # The parent needs a last report of each child that listens.
             send("ready", address)
+            if excess := self._excess_memory():
+                text = "process %d starts with %s; it is kept, since another would be no smaller"
+                log.warning(text, self._number, excess)
         except BaseException as exc:
             if not isinstance(exc, ConfigError | StartInterrupted):
                 log.exception("process %d cannot start", self._number)
@@ -275,6 +332,7 @@ class _Child:
     def _report(self, asked: int) -> None:
         figures = self._server.figures()
         self._parent.send("unfinished", figures.counts.unfinished)
+        self._parent.send("stuck", figures.stuck)
         self._parent.send("figures", asked, figures.packed())
 
     def _report_families(self, asked: int) -> None:

@@ -4,10 +4,12 @@ Parent and child exchange msgpack arrays over a socket pair. The end of that str
 the other process.
 
     to the child:   state STATE (first, and at each change) | report NUMBER WITH_FAMILIES
-                    | stop DRAIN_S | abort | answer NUMBER CODE BYTES_OR_TEXT
+                    | stop DRAIN_S | abort | answer NUMBER CODE BYTES_OR_TEXT | list_running NUMBER
     to the parent:  hooks RUNNING | ready ADDRESS | error TEXT | figures NUMBER FIELDS
                     | families NUMBER LIST | exiting
                     | stopping DRAIN_S | steer NUMBER REQUEST WHO | gather NUMBER WITH_FAMILIES
+                    | gather_running NUMBER | running NUMBER LIST | too_large TEXT
+    before figures: unfinished COUNT | stuck COUNT
 """
 
 from __future__ import annotations
@@ -85,7 +87,9 @@ class _Child:
         self.ready_s = 0.0  # when it began to listen
         self.error = ""
         self.figures = Figures()
-        self.unfinished = 0  # it arrives before the other figures
+        self.unfinished = 0  # these two arrive before the other figures
+        self.stuck = 0
+        self.running: tuple[int, Sequence[Any]] = 0, ()  # its answer to the last `list_running`
         self.families: Sequence[Family] = ()  # the last ones that it has sent
         self.in_hooks = False
         self.is_leaving = False  # a restart has asked it to stop
@@ -100,6 +104,18 @@ class _Child:
     def send(self, *message: object) -> None:
         if not self.transport.send(msgpack.packb(message)):
             self.transport.close("it does not read")
+
+    def answer(self, number: int, figures: object) -> None:
+        packed = msgpack.packb(figures)
+        if len(packed) <= _UNSENT_BYTES_MAX // 2:
+            self.send("answer", number, 0, packed)
+        else:
+            text = f"the figures of all processes have more than {_UNSENT_BYTES_MAX // 2} bytes"
+            self.send("answer", number, int(StatusCode.RESOURCE_EXHAUSTED), text)
+
+    @property
+    def is_responsive(self) -> bool:
+        return bool(self.address) and self.silent_s < _SILENT_S
 
     def has_answered(self, report: int, with_families: bool) -> bool:
         return self.reported >= report and (self.families_reported >= report or not with_families)
@@ -162,6 +178,7 @@ class ProcessGroup:
         self._grace_s = grace_s
         self._restart = RollingRestart()
         self._wants_restart = False
+        self._replaces_all = False
         self._size = size
         self._timeout_s = timeout_s
         self._server = server
@@ -175,6 +192,7 @@ class ProcessGroup:
         self._delays_s: dict[int, float] = {}
         self._totals = added([])  # of children that have ended
         self._reports = 0
+        self._listings = 0
         self._was_ready = False
         self._started = False
         self._stopping = False
@@ -237,7 +255,7 @@ class ProcessGroup:
         From then on no child awaits its registry. Otherwise, children that are replaced during an
         outage of the registry would make the server unready.
         """
-        return self._state | {"was_ready": self._was_ready}
+        return self._state | {"was_ready": self._was_ready, "gathers_running": True}
 
     def figures(self, with_families: bool = False) -> Figures:
         """Return the sum over all children so far; a silent one counts with its last report.
@@ -250,7 +268,7 @@ class ProcessGroup:
             number = self._reports
             self._send("report", number, with_families)
             listening = (self._children[each] for each in sorted(self._children))
-            asked = [each for each in listening if each.address and each.silent_s < _SILENT_S]
+            asked = [each for each in listening if each.is_responsive]
             self._changed.wait_for(
                 lambda: all(each.has_answered(number, with_families) for each in asked), REPORT_S
             )
@@ -350,9 +368,18 @@ class ProcessGroup:
                     child.is_exiting = True
                 case "unfinished", count:
                     child.unfinished = count
+                case "stuck", count:
+                    child.stuck = count
+                case "running", number, rows:
+                    child.running = number, rows
+                case "gather_running", number:
+                    self._pages.run(partial(self._gather_running, child, number))
+                case "too_large", text if not child.is_leaving:
+                    log.warning("replacing process %d pid=%d: %s", child.number, child.pid, text)
+                    self._restart.add(child.number, child.pid)
                 case "figures", number, fields:
                     child.reported = max(child.reported, number)
-                    child.figures = Figures.unpacked(fields, child.unfinished)
+                    child.figures = Figures.unpacked(fields, child.unfinished, child.stuck)
                     self._was_ready |= child.figures.state == "SERVING"
                     if self._was_ready and child.figures.state == "REGISTERING":
                         child.send("state", self._state_for_children())
@@ -378,13 +405,21 @@ class ProcessGroup:
     def _gather(self, child: _Child, number: int, with_families: bool) -> None:
         """Send a child the figures for a page of the common port. On a thread that may block."""
         figures = self.figures(with_families)
-        packed = msgpack.packb(figures.packed())
-        if len(packed) <= _UNSENT_BYTES_MAX // 2:
-            child.send("unfinished", figures.counts.unfinished)
-            child.send("answer", number, 0, packed)
-        else:
-            text = f"the figures of all processes have more than {_UNSENT_BYTES_MAX // 2} bytes"
-            child.send("answer", number, int(StatusCode.RESOURCE_EXHAUSTED), text)
+        child.send("unfinished", figures.counts.unfinished)
+        child.send("stuck", figures.stuck)
+        child.answer(number, figures.packed())
+
+    def _gather_running(self, child: _Child, number: int) -> None:
+        """Send a child the running calls of all that answer in time. On a thread that may block."""
+        with self._changed:
+            self._listings += 1
+            listing = self._listings
+            asked = [each for _, each in sorted(self._children.items()) if each.is_responsive]
+            for each in asked:
+                each.send("list_running", listing)
+            self._changed.wait_for(lambda: all(e.running[0] == listing for e in asked), REPORT_S)
+            rows = [row for each in asked if each.running[0] == listing for row in each.running[1]]
+        child.answer(number, rows)
 
     def _check_children(self) -> None:
         with self._changed:
@@ -429,6 +464,7 @@ class ProcessGroup:
         states = {number: each.state(now_s) for number, each in self._children.items()}
         if self._wants_restart:
             self._wants_restart = False
+            self._replaces_all = True
             self._restart.begin(states)
             if self._launcher.loads_new_code:
                 log.info("replacing the processes one by one")
@@ -438,7 +474,8 @@ class ProcessGroup:
             child = self._children[number]
             child.is_leaving = True
             child.send("stop", None)
-        elif not self._restart.is_running:
+        elif self._replaces_all and not self._restart.is_running:
+            self._replaces_all = False
             log.info("all processes are replaced")
 
     def on_end(self, child: _Child) -> None:
@@ -450,7 +487,7 @@ class ProcessGroup:
             self._child_ended.set()
             self._totals = added([self._totals, child.figures.ended()])
             self._changed.notify_all()
-            drained = child.address and how == "exit status 0"
+            drained = child.address and how == "exit status 0" and not child.error
             if drained or monotonic_s() - child.started_s >= _REPLACE_S_MAX:
                 self._delays_s.pop(child.number, None)
             reason = child.error or f"pid={child.pid} has ended with {how}"

@@ -150,6 +150,8 @@ def _child_server(parts: ServerParts, common: SharedPort, is_spawned: bool) -> C
         wait=parts.server.wait,
         figures=parts.own_pages.figures,
         families=parts.own_pages.families,
+        list_running=parts.threads.watch.list_running,
+        memory_bytes_max=parts.server.settings.process_memory_bytes_max,
         exit_s=exit_s,
         abort=parts.lifecycle.abort,
         stop_drain_s=lambda: parts.state.drain_s,
@@ -173,7 +175,8 @@ def _start_child(parts: ServerParts, common: SharedPort, number: int, parent: Pa
     ports = [port_of(sock) for sock, _ in sockets]
     table.own_ports = ports
     table.ports[table.index] = ports[0] if isinstance(ports[0], int) else 0
-    parts.own_pages.child = ChildPlace(number, address, ports, parent.gather)
+    parts.own_pages.child = ChildPlace(number, address, ports, parent.gather, parent.gather_running)
+    parts.state.replace_child = parent.replace_child
     parts.lifecycle.serve(sockets, common)
     parts.membership.publish_readiness(table.publish_open)
     return address

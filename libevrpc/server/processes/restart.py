@@ -39,6 +39,10 @@ class RollingRestart:
         """Replace all of these children, even if a restart is running."""
         self._outdated = {number: children[number].pid for number in sorted(children)}
 
+    def add(self, number: int, pid: int) -> None:
+        """Replace one more child."""
+        self._outdated[number] = pid
+
     def next_to_stop(self, children: Mapping[int, ChildState]) -> int | None:
         """Return the number of the child that is to stop now, if any."""
         current = self._current

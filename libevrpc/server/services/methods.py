@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
+from libevrpc.call.nested import Dependencies
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.observe.failures import get_logger
@@ -61,6 +62,7 @@ class MethodEntry:
         times: processor and waiting time of some of its runs.
         latency: of all its calls.
         calls: how often it was called.
+        dependencies: count the calls of its handler, with those of its service's other handlers.
         warnings: about an inline handler that is slow, and one-way calls that expire.
 
     Raises:
@@ -79,6 +81,7 @@ class MethodEntry:
         "declared",
         "declared_kinds",
         "decode",
+        "dependencies",
         "encode",
         "fast",
         "handler",
@@ -140,6 +143,7 @@ class MethodEntry:
         if self.suspends:  # calling it only makes an awaitable, so there is nothing to measure
             self.times.due_s = inf
         self.calls = 0
+        self.dependencies = Dependencies()
         self._mean_s = 1.0  # counts as slow until the first run is measured
         self.unremarkable_s = FAST_HANDLER_S if inline else inf if self.suspends else 0.0
 

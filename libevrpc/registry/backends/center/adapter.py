@@ -415,6 +415,7 @@ class CenterRegistrar(_CenterThread):
             service_rates=[rate for pair in rates for rate in pair],
             waiting=load.waiting,
             unfinished=load.unfinished,
+            digest=load.digest,
         )
         if (usage := load.usage) is not None:
             request.span_s = usage.span_s

@@ -1,0 +1,106 @@
+"""Nested calls: what a handler's own calls leave behind, for errors and for the map of services."""
+
+from __future__ import annotations
+
+import re
+import threading
+from typing import NamedTuple
+
+from libevrpc.errors import DECLARED_FIELD, RpcError, StatusCode
+from libevrpc.observe.metrics import Histogram
+
+TARGETS_MAX = 64
+"""The services that one service's calls are counted for. Further ones share the name `OTHERS`."""
+OTHERS = "(others)"
+_FAILURES_MAX = 64
+"""Kinds of failures of one dependency. A further kind replaces the one that is longest past."""
+_REFUSAL_CODES = StatusCode.INVALID_ARGUMENT, StatusCode.UNAUTHENTICATED, StatusCode.UNIMPLEMENTED
+_ACCESS_REFUSAL = re.compile(r".+ may not call \S+")
+"""Only its text tells the refusal of an access rule from an application's PERMISSION_DENIED."""
+
+
+class Hop(NamedTuple):
+    """A call that has failed, or that a handler is waiting for.
+
+    Attributes:
+        address: of the server of its last try; empty if it had none.
+        deeper: the origin that this server has named, if any.
+    """
+
+    service: str
+    method: str
+    address: str
+    started_s: float
+    deeper: str = ""
+
+    @property
+    def label(self) -> str:
+        """The name of the called method."""
+        return f"{self.service}.{self.method}"
+
+    @property
+    def origin(self) -> str:
+        """The `RpcError.origin` for the caller of the handler."""
+        return self.deeper or self.label
+
+    def had_time(self, arrived_s: float, deadline_s: float) -> bool:
+        """Return True if it had most of the time of the served call, and so is why that is late."""
+        return self.started_s - arrived_s <= deadline_s - self.started_s
+
+
+def is_refusal(error: RpcError) -> bool:
+    """Return True if a server has refused a call's arguments, token or method name."""
+    if DECLARED_FIELD in error.details:
+        return False
+    if error.code is StatusCode.PERMISSION_DENIED:
+        return _ACCESS_REFUSAL.fullmatch(str(error.text)) is not None
+    return error.code in _REFUSAL_CODES
+
+
+class Failure(NamedTuple):
+    """A kind of failure of nested calls; `deeper` is as in `Hop`."""
+
+    address: str
+    code: StatusCode
+    is_refusal: bool
+    deeper: str
+
+
+class Dependency:
+    """Counts the calls of one service's handlers to another service. Thread-safe.
+
+    Attributes:
+        latency: of the calls that have ended, whatever their outcome.
+        untimed: the one-way calls and streams that have ended. Their durations would mislead.
+        errors: the calls that `add_failure` was called for.
+    """
+
+    __slots__ = ("_failures", "_lock", "errors", "latency", "untimed")
+
+    def __init__(self) -> None:
+        self.latency = Histogram()
+        self.untimed = 0
+        self.errors = 0
+        self._failures: dict[Failure, int] = {}
+        self._lock = threading.Lock()
+
+    def add_failure(self, hop: Hop, code: StatusCode, is_refused: bool) -> None:
+        """Count a call that has failed."""
+        kind = Failure(hop.address, code, is_refused, hop.deeper)
+        with self._lock:
+            self.errors += 1
+            self._failures[kind] = self._failures.pop(kind, 0) + 1
+            if len(self._failures) > _FAILURES_MAX:
+                del self._failures[next(iter(self._failures))]
+
+    def failures(self) -> dict[Failure, int]:
+        """Return how often each kind of failure has occurred."""
+        with self._lock:
+            return self._failures.copy()
+
+
+class Dependencies(dict[str, Dependency]):
+    """The dependencies of one service, by the called service. Thread-safe."""
+
+    def __missing__(self, target: str) -> Dependency:
+        return self.setdefault(target if len(self) < TARGETS_MAX else OTHERS, Dependency())

@@ -1,0 +1,31 @@
+"""What servers and centers share about trouble: its kinds, and when calls count as failing."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+DIGEST_BYTES_MAX = 8192
+"""A center drops a longer `Digest`."""
+ADDRESSES_MAX = 8
+"""Of one `Finding`."""
+FAILURES_MIN = 3
+_FAILING_SHARE = 0.05
+
+
+class Kind(StrEnum):
+    """The kinds of trouble, the worst first."""
+
+    STUCK = "stuck"
+    DOWN = "down"
+    FAILING = "failing"
+    REFUSED = "refused"
+    """Another service refuses the arguments, token or method names of this server's calls."""
+    REFUSING = "refusing"
+    OVERLOADED = "overloaded"
+    SLOW = "slow"
+    DEPENDENCY = "failing dependency"
+
+
+def is_failing(failures: float, calls: float) -> bool:
+    """Return True if so many failures among so many calls are trouble."""
+    return failures >= FAILURES_MIN and failures >= _FAILING_SHARE * calls

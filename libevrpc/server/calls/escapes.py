@@ -1,0 +1,61 @@
+"""What a server does with the error of a handler's own call that the handler does not catch."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+
+from libevrpc.call.nested import Hop, is_refusal
+from libevrpc.clock import monotonic_s
+from libevrpc.compat import Rule
+from libevrpc.errors import DECLARED_FIELD, RpcError, StatusCode
+from libevrpc.observe.failures import get_logger
+from libevrpc.observe.throttle import KeyedThrottle
+from libevrpc.server.services.methods import MethodEntry
+
+log = get_logger("libevrpc.server.calls.call")  # the logger of all failed handlers
+
+_LOG_EVERY_S = 10.0
+
+
+def hop_of(exc: BaseException) -> Hop | None:
+    """Return the call that has failed with an exception, or with the cause of that."""
+    hops = (each.hop for each in (exc, exc.__cause__) if isinstance(each, RpcError))
+    return next(filter(None, hops), None)
+
+
+class Escapes:
+    """Logs these errors, and decides what the handler's caller gets. Thread-safe."""
+
+    def __init__(self, edition: str) -> None:
+        self._hides_refusals = Rule.OWN_REFUSALS_ARE_INTERNAL.holds(edition)
+        self._lines = KeyedThrottle(_LOG_EVERY_S)
+        self._lock = threading.Lock()
+
+    def take(self, entry: MethodEntry, error: RpcError) -> RpcError:
+        """Return the error to send for one with a `hop` that has escaped from a handler."""
+        hop = error.hop
+        if error.details.get(DECLARED_FIELD) in [each.__name__ for each in entry.declared_kinds]:
+            return error
+        self._log(entry, error, hop)
+        if not is_refusal(error):
+            return error
+        if error.code is StatusCode.INVALID_ARGUMENT:
+            # A handler that catches this status has had its input checked, so it counts only now.
+            entry.dependencies[hop.service].add_failure(hop, error.code, is_refused=True)
+        if not self._hides_refusals:
+            return error
+        # The text must not begin like the refusal, which `is_mistake` would recognise.
+        text = f"{entry.label} has failed in its own call of {hop.label}: {error}"
+        return RpcError(StatusCode.INTERNAL, text)
+
+    def _log(self, entry: MethodEntry, error: RpcError, hop: Hop) -> None:
+        with self._lock:
+            count = self._lines.due((entry.label, hop.label, error.code), monotonic_s())
+        if count:
+            text = (
+                "handler failed in its own call method=%s called=%s address=%s origin=%s count=%d"
+            )
+            names = entry.label, hop.label, hop.address or "none", hop.origin
+            with contextlib.suppress(Exception):  # logging runs the program's filters
+                log.error(text, *names, count, exc_info=error)

@@ -1,0 +1,271 @@
+"""The digest in a server's reports: what it finds wrong, and which services its handlers call.
+
+Each server examines its own counts. A center keeps the digest encoded, and reads it only for a page
+or a status, so thousands of servers cost it no more than the bytes.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate
+from typing import NamedTuple
+
+from libevrpc.call.nested import Dependencies, Failure
+from libevrpc.cluster.findings import (
+    ADDRESSES_MAX,
+    DIGEST_BYTES_MAX,
+    FAILURES_MIN,
+    Kind,
+    is_failing,
+)
+from libevrpc.cluster.usage import RECENT_S
+from libevrpc.errors import StatusCode
+from libevrpc.gen.center_pb2 import DependencyFigures, Digest, Finding, MethodSpeed
+from libevrpc.observe.metrics import BUCKETS_S
+from libevrpc.server.calls.history import Cause, Errors
+from libevrpc.server.calls.table import CallHost
+from libevrpc.server.monitoring.totals import STEP_S
+from libevrpc.server.monitoring.watch import Stuck
+
+_ROWS_MAX = 32
+"""Of each list in a digest; the most important rows come first."""
+_NAME_CHARS_MAX = 255
+_SPEED_CALLS_MIN, _EARLIER_CALLS_MIN = 5, 20
+_SLOW_S = 0.1
+"""No quicker method counts as slow, however quick it has been."""
+
+Pair = tuple[str, str]
+"""A service and its method, or a service and one that it calls."""
+
+
+class Arrow(NamedTuple):
+    """The calls of one `Dependency`."""
+
+    calls: int = 0
+    errors: int = 0
+    timed: int = 0
+    sum_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Counts:
+    """The counts of a server at one instant, or those between two instants.
+
+    Attributes:
+        at_s: that instant, or the time between the two.
+        ended: the calls that have ended or were refused, by service.
+        durations: the `Histogram.counts` of each method that does not stream.
+    """
+
+    at_s: float
+    ended: Counter[str] = field(default_factory=Counter)
+    errors: Counter[Errors] = field(default_factory=Counter)
+    durations: dict[Pair, list[int]] = field(default_factory=dict)
+    arrows: dict[Pair, Arrow] = field(default_factory=dict)
+    failures: dict[Pair, Counter[Failure]] = field(default_factory=dict)
+
+    def since(self, old: Counts) -> Counts:
+        """Return the counts after an earlier instant."""
+        made = Counts(self.at_s - old.at_s, self.ended - old.ended, self.errors - old.errors)
+        for method, counts in self.durations.items():
+            before = old.durations.get(method)
+            if before is None:
+                made.durations[method] = counts
+            elif before != counts:
+                made.durations[method] = [
+                    max(0, n - b) for n, b in zip(counts, before, strict=True)
+                ]
+        for pair, arrow in self.arrows.items():
+            if arrow != (earlier := old.arrows.get(pair, Arrow())):
+                made.arrows[pair] = Arrow._make(n - b for n, b in zip(arrow, earlier, strict=True))
+                made.failures[pair] = self.failures[pair] - old.failures.get(pair, Counter())
+        return made
+
+
+def read_counts(
+    hosts: Sequence[CallHost], dependencies: Mapping[str, Dependencies], now_s: float
+) -> Counts:
+    """Return the counts of a running server. Thread-safe."""
+    counts = Counts(now_s)
+    for host in hosts:
+        counts.errors.update(dict(host.history.causes))
+        counts.ended.update(dict(host.history.refusals))
+    for name, entry in hosts[0].methods.by_name.items() if hosts else ():
+        if entry.calls:
+            counts.ended[entry.service] += sum(entry.latency.counts)
+            if not any(entry.streams):
+                counts.durations[name] = list(entry.latency.counts)
+    for service, targets in dict(dependencies).items():
+        for target, each in targets.copy().items():
+            timed = sum(each.latency.counts)
+            pair = service, target
+            counts.arrows[pair] = Arrow(
+                timed + each.untimed, each.errors, timed, each.latency.sum_s
+            )
+            counts.failures[pair] = Counter(each.failures())
+    return counts
+
+
+class Digester:
+    """Makes the digests of a server whose counts are zero at `now_s`. One thread at a time."""
+
+    def __init__(self, now_s: float) -> None:
+        self._steps = deque([Counts(now_s)])
+
+    def digest(self, counts: Counts, stuck: Stuck) -> bytes:
+        """Return the encoded `Digest` of the last minute."""
+        steps = self._steps
+        while len(steps) > 1 and counts.at_s - steps[1].at_s >= RECENT_S:
+            steps.popleft()
+        # The many good calls before an incident would hide it for most of a minute.
+        starts = steps[0], steps[max(0, len(steps) - 2)]
+        minute, lately = (counts.since(each) for each in starts)
+        if counts.at_s - steps[-1].at_s >= STEP_S:
+            steps.append(counts)
+        findings = _own_findings(lately) | _own_findings(minute)
+        if stuck.total:  # it explains the others
+            findings = {(Kind.STUCK, ""): _stuck_finding(stuck)}
+        findings |= _nested_findings(lately) | _nested_findings(minute)
+        speeds = _speeds(minute, starts[0]) | _speeds(lately, starts[1])
+        faults = Counter[str]()
+        for errors, count in minute.errors.items():
+            faults[errors.service] += count * (errors.cause != Cause.TOKEN)
+        busiest = sorted(speeds.values(), key=lambda each: -each.calls)
+        digest = Digest(
+            span_s=minute.at_s,
+            faults=dict((+faults).most_common(_ROWS_MAX)),
+            dependencies=list(_dependencies(minute))[:_ROWS_MAX],
+            findings=list(findings.values())[:_ROWS_MAX],
+            slow=[each for each in busiest if each.most_above_s >= _SLOW_S][:_ROWS_MAX],
+            quick=[each for each in busiest if each.most_above_s < _SLOW_S][:_ROWS_MAX],
+        )
+        return _within_limit(digest)
+
+
+def _within_limit(digest: Digest) -> bytes:
+    """Encode a digest. Long names can make it too long, which costs the least important rows."""
+    for rows in (digest.quick, digest.slow, digest.dependencies, digest.findings):
+        while rows and digest.ByteSize() > DIGEST_BYTES_MAX:
+            del rows[-1]
+    return digest.SerializeToString()
+
+
+def _text(name: str) -> str:
+    """Return a name as protobuf can carry it. A program may call any name, and a peer send any."""
+    return name[:_NAME_CHARS_MAX].encode(errors="replace").decode()
+
+
+def _stuck_finding(stuck: Stuck) -> Finding:
+    texts = []
+    if stuck.blocked_s:
+        texts.append(f"Its asyncio loop has been blocked for {stuck.blocked_s:.0f} s.")
+    if stuck.calls:
+        method = _text(f"{stuck.service}.{stuck.method}")
+        texts.append(
+            f"A handler of {method} still runs {stuck.late_s:.0f} s after its deadline;"
+            f" {stuck.calls} in all."
+        )
+    return Finding(kind=Kind.STUCK, service=stuck.service, text=" ".join(texts), share=1.0)
+
+
+def _how_many(failures: int, calls: int, span: Counts) -> str:
+    return f"{failures} of {max(calls, failures)} calls in the last {span.at_s:.0f} s"
+
+
+def _own_findings(span: Counts) -> dict[tuple[object, ...], Finding]:
+    """Return the trouble of the server's own services. Their nested calls are judged apart."""
+    groups: dict[tuple[bool, str], Counter[Errors]] = {}
+    for errors, count in span.errors.items():
+        if errors.service and errors.cause != Cause.NESTED:
+            key = errors.cause == Cause.TOKEN, errors.service
+            groups.setdefault(key, Counter())[errors] = count
+    findings: dict[tuple[object, ...], Finding] = {}
+    for key, group in groups.items():
+        [((service, method, cause), _)] = group.most_common(1)
+        failures, calls = group.total(), span.ended[service]
+        if not is_failing(failures, calls):
+            continue
+        kind, what = Kind.FAILING, f"failed, mostly with {cause}"
+        if cause == Cause.TOKEN:
+            kind, what = Kind.REFUSING, "were refused because this server does not know their token"
+        elif cause == Cause.OVERLOAD:
+            kind, what = Kind.OVERLOADED, "failed, mostly because too many calls arrive"
+        elif cause == StatusCode.DEADLINE_EXCEEDED.name:
+            kind, what = Kind.SLOW, "failed, mostly because the handler ran until the deadline"
+        text = f"{_how_many(failures, calls, span)} {what} ({_text(f'{service}.{method}')})."
+        share = failures / max(calls, failures)
+        findings[key] = Finding(kind=kind, service=service, text=text, share=share)
+    return findings
+
+
+def _nested_findings(span: Counts) -> dict[tuple[object, ...], Finding]:
+    """Return a finding for each way in which the calls to another service fail."""
+    findings: dict[tuple[object, ...], Finding] = {}
+    for (service, target), failures in span.failures.items():
+        groups: dict[tuple[bool, bool], Counter[Failure]] = {}
+        for failure, number in failures.items():
+            is_deeper = bool(failure.deeper)
+            way = is_deeper, failure.is_refusal and not is_deeper
+            groups.setdefault(way, Counter())[failure] = number
+        calls = span.arrows[service, target].calls
+        for (is_deeper, is_refusal), group in groups.items():
+            if not is_failing(group.total(), calls):
+                continue
+            [(usual, _)] = group.most_common(1)
+            verb = "were refused" if is_refusal else "failed"
+            count = _how_many(group.total(), calls, span)
+            where = f", in {_text(usual.deeper)}" * is_deeper
+            findings[service, target, is_deeper, is_refusal] = Finding(
+                kind=Kind.REFUSED if is_refusal else Kind.DEPENDENCY,
+                service=service,
+                text=f"{count} {verb} with {usual.code.name}{where}",
+                share=group.total() / max(calls, group.total()),
+                target=_text(target),
+                addresses=_failing_addresses(group),
+                deeper=_text(usual.deeper),
+            )
+    return findings
+
+
+def _failing_addresses(failures: Counter[Failure]) -> list[str]:
+    """Return the servers that have failed repeatedly, or the one that has failed most."""
+    counts = Counter[str]()
+    for failure, count in failures.items():
+        counts[failure.address] += count * bool(failure.address)
+    ranked = (+counts).most_common(ADDRESSES_MAX)
+    repeated = [each for each in ranked if each[1] >= FAILURES_MIN] or ranked[:1]
+    return [_text(address) for address, _ in repeated]
+
+
+def _dependencies(span: Counts) -> Iterator[DependencyFigures]:
+    """Yield the arrows with the most errors, then the busiest."""
+    for pair, arrow in sorted(span.arrows.items(), key=lambda e: (-e[1].errors, -e[1].calls)):
+        yield DependencyFigures(service=pair[0], target=_text(pair[1]), **arrow._asdict())
+
+
+def _speeds(span: Counts, before: Counts) -> dict[Pair, MethodSpeed]:
+    """Return the speed of each method that has had enough calls to tell."""
+    speeds = {}
+    for (service, method), counts in span.durations.items():
+        if (calls := sum(counts)) >= _SPEED_CALLS_MIN:
+            earlier = before.durations.get((service, method), [])
+            has_past = sum(earlier) >= _EARLIER_CALLS_MIN
+            speeds[service, method] = MethodSpeed(
+                service=service,
+                method=method,
+                calls=calls,
+                most_above_s=_bounds_s(counts, 0.25)[0],
+                most_below_s=_bounds_s(counts, 0.9)[1],
+                earlier_below_s=_bounds_s(earlier, 0.9)[1] if has_past else 0.0,
+            )
+    return speeds
+
+
+def _bounds_s(counts: Sequence[int], share: float) -> tuple[float, float]:
+    """Return both bounds of the bucket that holds a quantile; 0 for one that it lacks."""
+    bucket = bisect_left(list(accumulate(counts)), share * sum(counts))
+    bounds_s = 0.0, *BUCKETS_S, 0.0
+    return bounds_s[bucket], bounds_s[bucket + 1]

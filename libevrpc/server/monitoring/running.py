@@ -1,0 +1,96 @@
+"""The handlers that are running, and which of them are stuck."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from heapq import nsmallest
+from types import FrameType
+from typing import TYPE_CHECKING, NamedTuple
+
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.table import CallHost
+from libevrpc.server.monitoring.stacks import Stack, awaiting_stack, thread_frames, thread_stack
+
+if TYPE_CHECKING:
+    from libevrpc.server.executors.coroutines import CoroutineRunner
+
+LISTED_MAX = 100
+"""The running calls of one process that /rpcz lists."""
+ASYNCIO_LOOP = "(asyncio loop)"
+
+
+class RunningCall(NamedTuple):
+    """A row of /rpcz; the fields are the columns."""
+
+    state: str
+    age_s: float
+    method: str
+    peer: str
+    caller: str
+    waits_for: str
+    pid: int
+    stack: Stack
+
+
+def running_calls(hosts: Iterable[CallHost]) -> list[ServerCall]:
+    """Return the calls whose handlers have begun and not returned, even if the call has ended."""
+    calls = (call for host in hosts for call in host.unfinished.copy())
+    return [call for call in calls if call.started_s and not call.returned_s]
+
+
+def must_return(call: ServerCall) -> bool:
+    """Return False if a handler may go on after its deadline: no caller has been let down."""
+    return not call.replied_early and (call.ended or not call.request.oneway)
+
+
+def stack_of(
+    call: ServerCall, runner: CoroutineRunner | None, frames: Mapping[int, FrameType]
+) -> Stack:
+    """Return where the handler of a call is, given `thread_frames`."""
+    entry = call.entry
+    if not entry.is_async or runner is None:
+        return thread_stack(frames.get(call.thread))
+    task = (entry.batcher and entry.batcher.running) or runner.tasks.get(call)
+    coroutine = None if task is None else task.get_coro()
+    if getattr(coroutine, "cr_running", False):
+        return thread_stack(frames.get(runner.thread))
+    return awaiting_stack(coroutine)
+
+
+def list_running(
+    calls: Sequence[ServerCall],
+    stuck: set[ServerCall],
+    runner: CoroutineRunner | None,
+    now_s: float,
+    pid: int,
+) -> list[RunningCall]:
+    """Return the rows of the stuck calls, then of the other oldest ones, and of streams last."""
+
+    def rank(call: ServerCall) -> tuple[bool, bool, float]:
+        return call not in stuck, any(call.entry.streams), call.arrived_s
+
+    frames = thread_frames()
+    rows = []
+    for call in nsmallest(LISTED_MAX, calls, key=rank):
+        hop = call.scope.awaited_hop()
+        row = RunningCall(
+            "STUCK" if call in stuck else _state_of(call),
+            round(now_s - call.arrived_s, 1),
+            f"{call.entry.service}/{call.entry.method}",
+            call.owner.peer,
+            " ".join(call.owner.identities(call)),
+            "" if hop is None else f"{hop.label} at {hop.address or 'no server yet'}",
+            pid,
+            stack_of(call, runner, frames),
+        )
+        if not call.returned_s:  # or its thread may be in another call by now
+            rows.append(row)
+    return rows
+
+
+def _state_of(call: ServerCall) -> str:
+    if call.cancelled:
+        return "expired" if call.missed_deadline else "cancelled"
+    if call.replied_early:
+        return "answered"
+    return "stream" if any(call.entry.streams) else "running"
