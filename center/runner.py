@@ -61,7 +61,7 @@ from center.mailbox import Item, Mailbox, StatusRequest
 from center.monitoring.exchange import OVERVIEW
 from center.monitoring.figures import Figures
 from center.monitoring.history import History
-from center.monitoring.overview import Overview
+from center.monitoring.overview import TROUBLE, Overview
 from center.peers.bus import Bus, public_key
 from center.peers.keys import open_key_ring
 from center.precedence import Precedence
@@ -392,8 +392,8 @@ class Runner:
         )
         service = CenterService(self.snapshot, self._polls, self, self._figures, settings=settings)
         server.add_service(service, inline=True)
-        handlers = {"Figures": self._overview.answer, "Trouble": self._overview.answer_trouble}
-        server.add_service(handlers, OVERVIEW, inline=True)
+        server.add_service({"Figures": self._overview.answer}, OVERVIEW, inline=True)
+        server.add_service({"Trouble": self._overview.answer_trouble}, TROUBLE, inline=True)
         if has_http:
             server.pages.remove(["/health"])
             server.pages.add("/health", self._health, public=True)

@@ -24,5 +24,5 @@ def boottime_s() -> float:
 
 
 def unix_s() -> int:
-    """Return the wall clock in whole seconds: only to date stored records. Any thread."""
+    """Return the wall clock in whole seconds: only for records and certificates. Any thread."""
     return time.time_ns() // 1_000_000_000

@@ -1,11 +1,13 @@
 """The internals of Python and of libraries still behave as ARCHITECTURE.md says that we need."""
 
+import asyncio
 import contextvars
 import decimal
 import multiprocessing
 import ssl
 import subprocess
 import sys
+import threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from itertools import compress, starmap
 from pathlib import Path
@@ -21,6 +23,7 @@ from libevrpc.encoding.typed.models.schemas import RELEASE, Schema, WrongTypeErr
 from libevrpc.grpc import private
 from libevrpc.grpc.serving.options import translate
 from libevrpc.server.connection.session import Session
+from libevrpc.server.monitoring.stacks import awaiting_stack, thread_frames, thread_stack
 from libevrpc.server.services.handlers import has_no_body
 
 needs_c = pytest.mark.skipif(not native.IN_USE, reason="the C extension is not in use")
@@ -227,3 +230,24 @@ os._exit(0)
 
 def test_steps_of_an_exit():
     assert subprocess.check_output([sys.executable, "-Suc", FORKED]) == b"joined\nfinalised\n"
+
+
+def test_stacks():
+    async def rows():
+        await asyncio.sleep(0)
+        yield
+
+    async def read():
+        await anext(generator)
+
+    generator = rows()
+    reader = read()
+    reader.send(None)
+    assert [each.split()[0].rpartition(".")[2] for each in awaiting_stack(reader)] == [
+        "sleep",
+        "rows",
+        "read",
+    ]
+    assert thread_stack(thread_frames()[threading.get_ident()])[0].startswith("test_stacks (")
+    with pytest.raises(StopIteration):
+        reader.send(None)

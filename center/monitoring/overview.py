@@ -47,6 +47,7 @@ from libevrpc.observe.failures import get_logger
 log = get_logger(__name__)
 
 ANSWERS_WAITING_MAX = 32
+TROUBLE = center_pb2.DESCRIPTOR.services_by_name["CenterTrouble"]
 
 
 class Reasons(NamedTuple):

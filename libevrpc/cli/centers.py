@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from typing import TypeVar
 from urllib.parse import urljoin
@@ -21,25 +21,27 @@ from libevrpc.registry.targets import Target
 OTHERS_S = 1.0
 """Wait for the other centers without `--timeout`: they only complete the answer of the first."""
 _CENTER = center_pb2.DESCRIPTOR.services_by_name["Center"]
-_OVERVIEW = center_pb2.DESCRIPTOR.services_by_name["CenterOverview"]
+_TROUBLE = center_pb2.DESCRIPTOR.services_by_name["CenterTrouble"]
 Answer = TypeVar("Answer")
 
 
-def ask_status(target: Target, given: argparse.Namespace) -> tuple[center_pb2.StatusResponse, str]:
-    """Return the status of the first center that answers, and the address that it was asked at.
+def ask_status(
+    target: Target, given: argparse.Namespace, controller: ClientController | None = None
+) -> center_pb2.StatusResponse:
+    """Return the status of the first center that answers; the controller gets its address.
 
     Raises:
         RpcError: none answered; the text has the error of each.
     """
-    controller = ClientController()
 
     def ask(center: Stub) -> center_pb2.StatusResponse:
         request = center_pb2.StatusRequest()
-        status: center_pb2.StatusResponse
-        status = center.Status(request, idempotent=True, controller=controller)
+        status: center_pb2.StatusResponse = center.Status(
+            request, idempotent=True, controller=controller
+        )
         return status
 
-    return _ask_first(target, given, ask), controller.peer
+    return _ask_first(target, given, ask)
 
 
 def ask_centers(target: Target, given: argparse.Namespace) -> center_pb2.CentersResponse:
@@ -78,12 +80,12 @@ def ask_others(
     return answers
 
 
-def ask_trouble(addresses: Sequence[str], given: argparse.Namespace) -> list[dict[str, str]] | None:
+def ask_trouble(addresses: Iterable[str], given: argparse.Namespace) -> list[dict[str, str]] | None:
     """Return the trouble by the first of these centers that knows it; those of 0.3.0 do not."""
     scheme = "http" if registry_tls_mode(client_settings(given)) == "off" else "https"
     for address in addresses:
         with suppress(RpcError), _open_center(address, given, given.timeout) as client:
-            answer = client.stub(_OVERVIEW).Trouble(center_pb2.TroubleRequest())
+            answer = client.stub(_TROUBLE).Trouble(center_pb2.TroubleRequest())
             return [
                 {name: getattr(row, name) for name in ("service", "server", "kind", "text")}
                 | {"page": urljoin(f"{scheme}://{address}/", row.page)}

@@ -91,9 +91,9 @@ DESCRIPTOR = descriptor_pool.Default().AddSerializedFile(
     b"\x125\x0a\x06Report\x12\x14.evrpc.ReportRequest\x1a\x15.evrpc.ReportResponse\x128\x0a\x07G"
     b"oodbye\x12\x15.evrpc.GoodbyeRequest\x1a\x16.evrpc.GoodbyeResponse\x12/\x0a\x04Pull\x12\x12"
     b".evrpc.PullRequest\x1a\x13.evrpc.PullResponse\x125\x0a\x06Status\x12\x14.evrpc.StatusReque"
-    b"st\x1a\x15.evrpc.StatusResponse2\x84\x01\x0a\x0eCenterOverview\x128\x0a\x07Figures\x12\x15"
-    b".evrpc.FiguresRequest\x1a\x16.evrpc.FiguresResponse\x128\x0a\x07Trouble\x12\x15.evrpc.Trou"
-    b"bleRequest\x1a\x16.evrpc.TroubleResponseb\x06proto3"
+    b"st\x1a\x15.evrpc.StatusResponse2J\x0a\x0eCenterOverview\x128\x0a\x07Figures\x12\x15.evrpc."
+    b"FiguresRequest\x1a\x16.evrpc.FiguresResponse2I\x0a\x0dCenterTrouble\x128\x0a\x07Trouble"
+    b"\x12\x15.evrpc.TroubleRequest\x1a\x16.evrpc.TroubleResponseb\x06proto3"
 )
 
 _MESSAGES = DESCRIPTOR.message_types_by_name

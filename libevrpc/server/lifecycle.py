@@ -214,7 +214,7 @@ class Lifecycle:
         def digest() -> bytes:
             hosts = [thread.calls for thread in self._threads.pool]
             counts = read_counts(hosts, self._policy.dependencies, monotonic_s())
-            return digester.digest(counts, self._threads.watch.stuck)
+            return digester.digest(counts, self._threads.watch.look())
 
         digester = Digester(monotonic_s())
         return digest

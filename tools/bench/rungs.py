@@ -101,6 +101,8 @@ FEATURES = {
     "interceptor": Rung("on each side one interceptor that only yields", "interceptor"),
     "async": Rung("async def handler, aio client", "async", "grpcio-aio"),
     "tls": Rung("TLS", "tls"),
+    "nested": Rung("the handler calls a further server, whose cost is left out", "nested"),
+    "nested-async": Rung("the same, async", "nested async", "grpcio-aio"),
     "production-one": Rung(f"{ALL}; one address", ALL, "grpcio-production"),
     "production": Rung("the same by center://", f"center {ALL}", "grpcio-production"),
     "production-async": Rung("the same, async", f"center async {ALL}", "grpcio-production-aio"),
@@ -262,6 +264,18 @@ def typed_shop(rung: Rung) -> Any:
     return service(type("Shop", (), {"echo": echo, "rows": rows}))
 
 
+def backend_stub(rung: Rung, descriptor: Any, stack: ExitStack) -> Any:
+    """Start the server of the rung `bare` in a further process; return a stub that calls it."""
+    from libevrpc import RpcClient, aio
+
+    command = [sys.executable, __file__, "server", "bare", "", "1", "32", "time"]
+    pipe = subprocess.PIPE
+    process = stack.enter_context(subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True))
+    assert process.stdout is not None
+    kind: Any = aio.RpcClient if "async" in rung else RpcClient
+    return kind(process.stdout.readline().strip(), timeout_s=TIMEOUT_S).stub(descriptor)
+
+
 def our_server(rung: Rung, registry: str, stack: ExitStack) -> str:
     """Start a server of libevrpc; return its address."""
     from rung_evrpc import AsyncRungBase, RungBase
@@ -296,6 +310,14 @@ def our_server(rung: Rung, registry: str, stack: ExitStack) -> str:
         def order(self, order: Order) -> Order:
             return order
 
+    class Relay(Bare):
+        def Echo(self, request: Any) -> Any:
+            return backend.Echo(request)
+
+    class AsyncRelay(Bare):
+        async def Echo(self, request: Any) -> Any:
+            return await backend.Echo(request)
+
     settings: dict[str, Any] = shared_settings(rung) | {"report_s": 15}
     if "tls" in rung:
         settings |= {"tls_cert_file": "cert.pem", "tls_key_file": "key.pem"}
@@ -304,6 +326,10 @@ def our_server(rung: Rung, registry: str, stack: ExitStack) -> str:
         server.add_object(typed_shop(rung)())
     elif "object" in rung:
         server.add_object(Shop())
+    elif "nested" in rung:
+        backend = backend_stub(rung, DESCRIPTOR.services_by_name["Rung"], stack)
+        relay = AsyncRelay() if "async" in rung else Relay()
+        server.add_service(relay, DESCRIPTOR.services_by_name["Rung"])
     else:
         kind = AsyncService if "async" in rung else Service if "base" in rung else Bare
         server.add_service(kind(), DESCRIPTOR.services_by_name["Rung"])

@@ -45,6 +45,7 @@ CLASSES: dict[str, dict[str, str]] = {
         "client": ".client.client:ClientBase",
         "connection current": ".channel.connection:Connection",
         "controller": ".client.controller:ClientController",
+        "dependency": ".call.nested:Dependency",
         "driver": ".client.drivers:LoopDriver",
         "unclaimed": "builtins:list",
         "encoder": ".protocols.engine:RequestEncoder",

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from libevrpc import ClientController, RpcClient, RpcError, StatusCode
+from libevrpc.call.nested import Dependencies
 from libevrpc.call.scope import SCOPE, CallScope
 from libevrpc.protocols.prpc.codec import encode_reply
 from unit_test.support.rpc import WAIT_S, wait_until
@@ -193,7 +194,11 @@ def test_a_handler_whose_call_is_cancelled_offers_no_further_stream(fake, way):
         SCOPE.set(scope := CallScope())
         request = SimpleNamespace(user_fields=None)
         scope.call = SimpleNamespace(
-            awaited=True, deadline_s=inf, expired_at_caller=False, request=request
+            entry=SimpleNamespace(dependencies=Dependencies()),
+            awaited=True,
+            deadline_s=inf,
+            expired_at_caller=False,
+            request=request,
         )
         scope.cancel(RpcError(StatusCode.CANCELLED, "the caller has left"))
         list(getattr(client, way)("Foo.late"))

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from libevrpc import ClientController, RpcError, StatusCode, UsageError
+from libevrpc.call.nested import Dependencies
 from libevrpc.client.controller import TIMEOUT_S_MAX, check_controller, check_metadata, key_bytes
 from libevrpc.client.options import CallOptions, parse_options
 from libevrpc.protocols.events import RESPONSE_STREAM
@@ -59,7 +60,8 @@ def test_a_stream_is_never_idempotent():
 @pytest.mark.parametrize(("left_s", "expected"), [(4, (4, 10)), (10, (10, 0)), (11, (10, 0))])
 def test_only_an_earlier_deadline_is_inherited(left_s, expected, monkeypatch, clock):
     monkeypatch.setattr("libevrpc.client.options.monotonic_s", clock)
-    scope = SimpleNamespace(inherited=lambda: (clock() + left_s, {}))
+    served = SimpleNamespace(entry=SimpleNamespace(dependencies=Dependencies()))
+    scope = SimpleNamespace(call=served, inherited=lambda: (clock() + left_s, {}))
     options = parse(Rig().new_options(pass_deadline=True), scope=scope)
     assert (options.timeout_s, options.own_timeout_s) == expected
     assert options.scope is scope

@@ -236,3 +236,21 @@ def test_an_orderly_close_of_a_raw_stream_cancels_no_upload_of_the_handler(way):
 
     client.open_stream(way.method, request("hi")).close()
     assert seen.get(timeout=WAIT_S) == "audit"
+
+
+def error_of(way, **options):
+    with pytest.raises(RpcError) as caught:
+        way.call(**options)
+    return caught.value
+
+
+@over(WITH_STATUS, OFF_THE_LOOP)
+def test_an_error_names_the_nested_call_that_has_failed(way, backend):
+    way.behave(lambda *_: backend.client.call("Backend.missing"))
+    error = error_of(way)
+    hides = way.site.server.settings.edition == "0.4"
+    assert error.code is (StatusCode.INTERNAL if hides else StatusCode.UNIMPLEMENTED)
+    assert (error.origin, "has no method" in error.text) == ("Backend.missing", True)
+    assert not [key for key in error.details if "origin" in key]
+    way.behave(lambda *_: 1 / 0)
+    assert error_of(way).origin == ""

@@ -207,7 +207,9 @@ class Site(contextlib.ExitStack):
         body = json.dumps({"request": text}).encode()
         answer = json.loads(self.exchange(protocol, path, body, headers))
         if "error" in answer:
-            raise RpcError(StatusCode[answer["error"]["code"]], answer["error"]["text"])
+            error = RpcError(StatusCode[answer["error"]["code"]], answer["error"]["text"])
+            error.origin = answer["error"].get("origin", "")
+            raise error
         return answer.get("response", "")
 
     def counters(self):

@@ -107,6 +107,11 @@ class LoneTable:
         call = self.run(lambda each: deferred.append(each.defer()), self.admit(**fields))
         return call, deferred[0]
 
+    def reach_deadline(self):
+        """Run the timer shortly before the next deadline, and then the one at it."""
+        self.fire_timer()
+        self.fire_timer()
+
     def fire_timer(self):
         """Let the time pass until the only timer is due, and run it."""
         [timer] = self.timers

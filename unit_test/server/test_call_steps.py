@@ -44,6 +44,8 @@ def test_a_timeout_is_kept_unless_it_is_missing_or_above_the_servers_own(world):
 def test_one_timer_serves_all_deadlines_in_their_order(lone):
     second, first, third = (lone.admit(timeout_ms=each) for each in (2000, 1000, 3000))
     for call in (first, second, third):
+        assert [each.at_s for each in lone.timers] == [call.deadline_s - 0.1]
+        lone.fire_timer()
         assert [each.at_s for each in lone.timers] == [call.deadline_s]
         assert not call.ended
         lone.fire_timer()
@@ -58,7 +60,7 @@ def test_an_idle_table_frees_its_timer_and_memory_and_still_expires_calls(lone, 
     tidy(lone)
     assert (lone.timers, sys.getsizeof(lone.table.in_flight)) == ([], sys.getsizeof({}))
     later = lone.admit(timeout_ms=5000)
-    lone.fire_timer()
+    lone.reach_deadline()
     assert later.cancelled
 
 
@@ -82,7 +84,7 @@ def test_after_its_connection_a_one_way_call_expires_only_if_it_holds_more(
     lone.table.on_closed("gone")
     assert [each.ended for each in calls] == [True, False, True]
     assert lone.answers == []
-    lone.fire_timer()
+    lone.reach_deadline()
     assert calls[1].ended == expires
 
 
@@ -139,10 +141,10 @@ def test_a_cancel_near_the_deadline_counts_as_a_timeout(world, lone, after_s, en
 def test_an_expired_stream_is_a_fault_only_if_it_has_never_started(world):
     lone = LoneTable(world, streams=RESPONSE_STREAM)
     admit = partial(lone.admit, streams=RESPONSE_STREAM, timeout_ms=1000)
-    lone.run(lambda controller: lone.fire_timer(), admit())
+    lone.run(lambda controller: lone.reach_deadline(), admit())
     assert lone.history.faults == 0
     admit()
-    lone.fire_timer()
+    lone.reach_deadline()
     assert (lone.history.endings, lone.history.faults) == ({"expired": 2}, 1)
 
 
@@ -162,7 +164,7 @@ def test_a_slow_call_is_listed_with_the_time_of_each_stage(world, lone):
     world.advance(4)
     deferred[0].reply(b"")
     [past] = lone.history.slow
-    assert past[1:] == ("Shop/buy", "peer", about((1, 2, 4)), "OK", "")
+    assert past[1:] == ("Shop/buy", "peer", about((1, 2, 4)), "OK", "", "")
 
 
 @pytest.mark.parametrize("log_calls", [False, True])
@@ -180,7 +182,7 @@ def test_all_refusals_are_counted_and_the_last_50_are_kept_in_short(lone):
     history = lone.history
     assert (history.refusals, history.faults) == ({"Shop": 51}, 51)
     assert history.errors == {("Shop", "buy", "UNAVAILABLE"): 51}
-    kept = ("Shop/buy", "peer", (0, 0, 0), "UNAVAILABLE", "x" * 300)
+    kept = ("Shop/buy", "peer", (0, 0, 0), "UNAVAILABLE", "x" * 300, "")
     assert [each[1:] for each in history.failed] == [kept] * 50
 
 

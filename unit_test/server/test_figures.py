@@ -41,7 +41,7 @@ def test_the_pages_add_up_the_processes(monkeypatch):
         pages = [parts_of(each.server).own_pages for each in (one, two)]
         assert pages[0].figures().state == "STARTING"
         for number, (served, each) in enumerate(zip((one, two), pages, strict=True), 1):
-            each.child = ChildPlace(number, served.address, [], gather)
+            each.child = ChildPlace(number, served.address, [], gather, lambda: None)
             own = Metric("gauge", "own", "", ("process",), {("mine",): number})
             served.server.pages.metrics.append(lambda own=own: [own])
             served.client.future("Work.run", number - 1).exception()

@@ -77,7 +77,7 @@ class Processes(contextlib.ExitStack):
             common = copy.copy(shared)
             common.table = copy.copy(shared.table)
             common.sockets = [(sock.dup(), endpoint) for sock, endpoint in shared.sockets]
-            parent = SimpleNamespace(gather=None)
+            parent = SimpleNamespace(gather=None, gather_running=None, replace_child=None)
             self.own.append(_start_child(parts_of(server), common, number, parent))
             self.callback(server.stop)
             self.callback(work.release.set)

@@ -8,7 +8,7 @@ import pytest
 
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.cluster.usage import RECENT_S, RecentCalls
-from libevrpc.server.calls import table
+from libevrpc.server.calls import endings
 from libevrpc.server.monitoring import statistics
 from libevrpc.server.monitoring.totals import ServiceMeter, ServiceTotals, read_totals
 from unit_test.support.rpc import WAIT_S, pool_of, wait_until
@@ -124,10 +124,10 @@ def test_a_call_that_times_out_is_a_fault(start, wire, method):
 
 @pytest.mark.parametrize(("waited_s", "faults"), [(0.0, 0), (57.0, 1)])
 def test_a_cancel_is_a_fault_only_near_the_deadline(start, monkeypatch, waited_s, faults):
-    site, clock = start(), table.monotonic_s
+    site, clock = start(), endings.monotonic_s
     site.client.call("Shop.work")
     future = site.hold(timeout_s=60.0)
-    monkeypatch.setattr(table, "monotonic_s", lambda: clock() + waited_s)
+    monkeypatch.setattr(endings, "monotonic_s", lambda: clock() + waited_s)
     future.cancel()
     assert site.counts(1) == (1, 1, faults)
 

@@ -20,6 +20,7 @@ from libevrpc.protocols.prpc.server import PrpcServer
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.endings import count_end
 from libevrpc.server.calls.history import CallHistory
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.table import CallHost, CallTable
@@ -82,14 +83,15 @@ ADMISSION_EXEMPT = {
     "they decide nothing": "refuse() error() from_errno() label peer host entry request",
 }
 """Why a name that no flag depends on cannot matter for a request that takes the shortcut."""
-ENDING = (CallTable.record, CallHost.count_end, ServerCall.release, ServerCall.run_end_hooks)
+ENDING = (CallTable.record, count_end, ServerCall.release, ServerCall.run_end_hooks)
 ENDING_EXEMPT = {
-    "listed above": "count_end() release() run_end_hooks()",
+    "listed above": "release() run_end_hooks()",
     "`finish` checks the same": "within_limit() arrived_s returned_s slow_call_s remove_work()",
     "only for calls that have not run": "withdraw()",
     "only after `watched_share` of the time, or with a limiter": "deadline_limiter watch()",
     "only for errors": "add_error() add_move() answered cancel() cancel_error() code on_ended()",
     "only for expired calls": "expired_at_caller oneway due() warning() label",
+    "only after a missed deadline": "missed_deadline awaited_hop() hop origin",
     "only for slow calls": "add_slow() streams",
     "they decide nothing": "entry history lock peer request started_s",
 }
@@ -127,7 +129,7 @@ def test_a_step_that_may_be_skipped_gains_no_rule_unnoticed():
         "admit": 13,
         "acquire": 8,
         "record": 14,
-        "count_end": 32,
+        "count_end": 37,
         "release": 6,
         "run_end_hooks": 2,
     }

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from libevrpc import ClientController
 from libevrpc.balancing.tags import own_tags, share_of, withheld_services
 from libevrpc.cli.arguments import add_client_arguments, seconds
 from libevrpc.cli.centers import ask_others, ask_status, ask_trouble
@@ -81,8 +82,9 @@ def run(given: argparse.Namespace) -> ExitStatus:
         with suppress(KeyboardInterrupt):  # the usual end of a watch, so no error
             _watch(target, given)
         return ExitStatus.OK
-    status, address = ask_status(target, given)
-    return _report(status, address, ask_others(status, given), given)
+    asked = ClientController()
+    status = ask_status(target, given, asked)
+    return _report(status, asked.peer, ask_others(status, given), given)
 
 
 def _watch(target: Target, given: argparse.Namespace) -> None:
@@ -93,9 +95,10 @@ def _watch(target: Target, given: argparse.Namespace) -> None:
             clear = "\x1b[H\x1b[J" * can_redraw(sys.stdout)
             print(clear + time.strftime("%Y-%m-%d %H:%M:%S"), end=" " if given.check else "\n")
 
+    asked = ClientController()
     while True:
         try:
-            status, address = ask_status(target, given)
+            status = ask_status(target, given, asked)
             others = ask_others(status, given)
         except RpcError as exc:
             begin()
@@ -105,7 +108,7 @@ def _watch(target: Target, given: argparse.Namespace) -> None:
                 print_line(f"no status: {exc.text}")
         else:
             begin()
-            _report(status, address, others, given)
+            _report(status, asked.peer, others, given)
         sys.stdout.flush()
         threading.Event().wait(given.interval or INTERVAL_S)
 
@@ -127,9 +130,10 @@ def _report(
     if given.json or not given.check:
         answered = {each.id for each in others}
         addresses = [address, *(each.address for each in status.centers if each.id in answered)]
-        trouble = ask_trouble(addresses, given)
+        trouble = ask_trouble(filter(None, addresses), given)
     if given.json:
-        print_json({**_to_json(status), "problems": problems, "trouble": trouble})
+        known = {} if trouble is None else {"trouble": trouble}
+        print_json({**_to_json(status), "problems": problems, **known})
     elif given.check:
         counts = f"{len(status.centers)} centers, {len(status.servers)} servers"
         print_line("; ".join(problems) or f"ok: leader {status.leader}, {counts}")

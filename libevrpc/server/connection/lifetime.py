@@ -15,7 +15,8 @@ from libevrpc.protocols import engine
 from libevrpc.protocols.engine import IDLE
 from libevrpc.protocols.events import Handshake
 from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.calls.table import STOPPING, CallTable, Interruption
+from libevrpc.server.calls.endings import Interruption
+from libevrpc.server.calls.table import STOPPING, CallTable
 from libevrpc.server.connection.engines import Engines
 from libevrpc.server.connection_timers import TIMEOUT_NOTICE_S, ConnectionTimers, TimerLimits
 from libevrpc.system import system

@@ -11,7 +11,7 @@ from libevrpc.errors import Errno, StatusCode
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.server.calls.authentication import REVOKED, Authenticator
 from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.calls.table import Interruption
+from libevrpc.server.calls.endings import Interruption
 from libevrpc.server.connection.lifetime import STOP_NOTICE_S
 from libevrpc.server.connection.session import Session
 

@@ -33,7 +33,9 @@ from libevrpc.server.monitoring.watch import Stuck
 _ROWS_MAX = 32
 """Of each list in a digest; the most important rows come first."""
 _NAME_CHARS_MAX = 255
-_SPEED_CALLS_MIN, _EARLIER_CALLS_MIN = 5, 20
+_SPEED_CALLS_MIN = 3
+"""Clients avoid a slow server, so few calls show that it is."""
+_EARLIER_CALLS_MIN = 20
 _SLOW_S = 0.1
 """No quicker method counts as slow, however quick it has been."""
 
@@ -67,17 +69,17 @@ class Counts:
     arrows: dict[Pair, Arrow] = field(default_factory=dict)
     failures: dict[Pair, Counter[Failure]] = field(default_factory=dict)
 
+    def of_service(self, name: str) -> Counts:
+        """Return only the calls and errors of one service."""
+        errors = {kind: count for kind, count in self.errors.items() if kind.service == name}
+        return Counts(self.at_s, Counter({name: self.ended[name]}), Counter(errors))
+
     def since(self, old: Counts) -> Counts:
         """Return the counts after an earlier instant."""
         made = Counts(self.at_s - old.at_s, self.ended - old.ended, self.errors - old.errors)
         for method, counts in self.durations.items():
-            before = old.durations.get(method)
-            if before is None:
-                made.durations[method] = counts
-            elif before != counts:
-                made.durations[method] = [
-                    max(0, n - b) for n, b in zip(counts, before, strict=True)
-                ]
+            if counts != (before := old.durations.get(method, ())):
+                made.durations[method] = _increases(before, counts)
         for pair, arrow in self.arrows.items():
             if arrow != (earlier := old.arrows.get(pair, Arrow())):
                 made.arrows[pair] = Arrow._make(n - b for n, b in zip(arrow, earlier, strict=True))
@@ -114,6 +116,8 @@ class Digester:
 
     def __init__(self, now_s: float) -> None:
         self._steps = deque([Counts(now_s)])
+        # For each service, its calls without a fault, and the counts when the last one had ended.
+        self._last_good: dict[str, tuple[int, Counts]] = {}
 
     def digest(self, counts: Counts, stuck: Stuck) -> bytes:
         """Return the encoded `Digest` of the last minute."""
@@ -121,19 +125,18 @@ class Digester:
         while len(steps) > 1 and counts.at_s - steps[1].at_s >= RECENT_S:
             steps.popleft()
         # The many good calls before an incident would hide it for most of a minute.
-        starts = steps[0], steps[max(0, len(steps) - 2)]
-        minute, lately = (counts.since(each) for each in starts)
+        starts = list(steps)[:-1] or [steps[0]]
+        minute, lately = counts.since(starts[0]), counts.since(starts[-1])
         if counts.at_s - steps[-1].at_s >= STEP_S:
             steps.append(counts)
-        findings = _own_findings(lately) | _own_findings(minute)
+        findings = self._streaks(counts, minute) | _own_findings(lately) | _own_findings(minute)
         if stuck.total:  # it explains the others
             findings = {(Kind.STUCK, ""): _stuck_finding(stuck)}
         findings |= _nested_findings(lately) | _nested_findings(minute)
-        speeds = _speeds(minute, starts[0]) | _speeds(lately, starts[1])
         faults = Counter[str]()
         for errors, count in minute.errors.items():
             faults[errors.service] += count * (errors.cause != Cause.TOKEN)
-        busiest = sorted(speeds.values(), key=lambda each: -each.calls)
+        busiest = sorted(_speeds(minute, counts, starts), key=lambda each: -each.calls)
         digest = Digest(
             span_s=minute.at_s,
             faults=dict((+faults).most_common(_ROWS_MAX)),
@@ -143,6 +146,24 @@ class Digester:
             quick=[each for each in busiest if each.most_above_s < _SLOW_S][:_ROWS_MAX],
         )
         return _within_limit(digest)
+
+    def _streaks(self, counts: Counts, minute: Counts) -> dict[tuple[object, ...], Finding]:
+        """Return the services whose calls have all failed since their last good one.
+
+        Clients soon eject such a server. Its few trial calls would be lost among the good ones
+        before, and later be too few for one minute.
+        """
+        good = counts.ended.copy()
+        for errors, count in counts.errors.items():
+            good[errors.service] -= count
+        for service, count in good.items():
+            if count != self._last_good.setdefault(service, (0, Counts(self._steps[0].at_s)))[0]:
+                self._last_good[service] = count, counts.of_service(service)
+        findings: dict[tuple[object, ...], Finding] = {}
+        for service in {each.service for each in minute.errors}:
+            _, start = self._last_good[service]
+            findings |= _own_findings(counts.of_service(service).since(start))
+        return findings
 
 
 def _within_limit(digest: Digest) -> bytes:
@@ -246,22 +267,28 @@ def _dependencies(span: Counts) -> Iterator[DependencyFigures]:
         yield DependencyFigures(service=pair[0], target=_text(pair[1]), **arrow._asdict())
 
 
-def _speeds(span: Counts, before: Counts) -> dict[Pair, MethodSpeed]:
-    """Return the speed of each method that has had enough calls to tell."""
-    speeds = {}
-    for (service, method), counts in span.durations.items():
-        if (calls := sum(counts)) >= _SPEED_CALLS_MIN:
-            earlier = before.durations.get((service, method), [])
-            has_past = sum(earlier) >= _EARLIER_CALLS_MIN
-            speeds[service, method] = MethodSpeed(
-                service=service,
-                method=method,
-                calls=calls,
-                most_above_s=_bounds_s(counts, 0.25)[0],
-                most_below_s=_bounds_s(counts, 0.9)[1],
-                earlier_below_s=_bounds_s(earlier, 0.9)[1] if has_past else 0.0,
-            )
-    return speeds
+def _speeds(minute: Counts, now: Counts, starts: Sequence[Counts]) -> Iterator[MethodSpeed]:
+    """Yield the speed of each method, from the latest of `starts` that gives enough calls."""
+    for name, recent in minute.durations.items():
+        for start in reversed(starts if sum(recent) >= _SPEED_CALLS_MIN else ()):
+            earlier = start.durations.get(name, ())
+            counts = _increases(earlier, now.durations[name])
+            if sum(counts) >= _SPEED_CALLS_MIN:
+                has_past = sum(earlier) >= _EARLIER_CALLS_MIN
+                yield MethodSpeed(
+                    service=name[0],
+                    method=name[1],
+                    calls=sum(counts),
+                    most_above_s=_bounds_s(counts, 0.25)[0],
+                    most_below_s=_bounds_s(counts, 0.9)[1],
+                    earlier_below_s=_bounds_s(earlier, 0.9)[1] if has_past else 0.0,
+                )
+                break
+
+
+def _increases(old: Sequence[int], new: list[int]) -> list[int]:
+    """Return the increase of each count. Those of a service that was added again begin anew."""
+    return [max(0, n - o) for o, n in zip(old, new, strict=True)] if old else new
 
 
 def _bounds_s(counts: Sequence[int], share: float) -> tuple[float, float]:

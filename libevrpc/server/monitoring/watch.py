@@ -28,6 +28,8 @@ from libevrpc.server.monitoring import running
 from libevrpc.server.monitoring.stacks import Stack, thread_frames, thread_stack
 
 if TYPE_CHECKING:
+    import asyncio
+
     from libevrpc.server.executors.coroutines import CoroutineRunner
 
 log = get_logger(__name__)
@@ -35,11 +37,12 @@ log = get_logger(__name__)
 STUCK_AFTER_S = 5.0
 """A handler is stuck so long after its deadline, or after `stuck_s` if that is shorter."""
 _CHECK_S = 1.0
-_CHECK_S_MAX = 15.0
-"""Without new calls, the checks of the loop of open async calls become as rare as this."""
-_BLOCKED_CHECKS = 2
-"""The asyncio loop is blocked if so many checks find a ping unanswered. One would not do: after a
-pause of the whole process, the check may just be the first to wake."""
+_OPEN_TASKS_S = 10.0
+"""Without new calls, how often `look` has the loop of open async calls checked, at most."""
+_ANSWER_S = 0.5
+_BLOCKED_CHECKS = 4
+"""The asyncio loop is blocked if so many checks, `_ANSWER_S` apart, find a ping unanswered. The
+time alone would not do: after a pause of the whole process, a check may be the first to wake."""
 _LOG_EVERY_S = 60.0
 _READ_MAX = 256
 """The new stuck calls whose stacks one check reads."""
@@ -68,6 +71,7 @@ class Stuck(NamedTuple):
 
 @dataclass(slots=True)
 class _Ping:
+    loop: asyncio.AbstractEventLoop
     sent_s: float
     missed_checks: int = 0
     is_answered: bool = False
@@ -126,6 +130,13 @@ class StuckWatch:
             self.begin()
         return self._failure
 
+    def look(self) -> Stuck:
+        """Return `stuck` for a report or a page. An open stream may block the loop at any time."""
+        runner = self._find_runner()
+        if runner is not None and runner.tasks and monotonic_s() - self._begun_s >= _OPEN_TASKS_S:
+            self.begin()
+        return self.stuck
+
     def list_running(self) -> list[running.RunningCall]:
         """Return the rows of /rpcz, that of a blocked loop first."""
         now_s = monotonic_s()
@@ -133,7 +144,7 @@ class StuckWatch:
         calls = running.running_calls(self._hosts)
         pid = os.getpid()
         rows = running.list_running(calls, self._calls, runner, now_s, pid)
-        if runner is not None and (blocked_s := round(self.stuck.blocked_s, 1)):
+        if runner is not None and (blocked_s := round(self.look().blocked_s, 1)):
             name = running.ASYNCIO_LOOP
             stack = _stack_of_loop(runner)
             rows.insert(0, running.RunningCall("STUCK", blocked_s, name, "", "", "", pid, stack))
@@ -149,7 +160,6 @@ class StuckWatch:
 
     def _begin(self) -> None:
         self._begun_s = monotonic_s()
-        self._send_ping()
         self._plan(self._begun_s + _CHECK_S)
 
     def _plan(self, at_s: float) -> None:
@@ -160,13 +170,6 @@ class StuckWatch:
             self._check_at_s = at_s
             self._timer = self._loop.call_at(at_s, self._check)
 
-    def _send_ping(self) -> None:
-        if (self._ping is None or self._ping.is_answered) and (runner := self._runner()):
-            ping = _Ping(monotonic_s())
-            with contextlib.suppress(RuntimeError):  # the program has closed its loop
-                runner.loop.call_soon_threadsafe(ping.answer, context=Context())
-                self._ping = ping
-
     def _check(self) -> None:
         self._timer = None
         self._check_at_s = inf
@@ -175,7 +178,7 @@ class StuckWatch:
         now_s = monotonic_s()
         calls = [call for host in self._hosts for call in host.unfinished.copy()]
         calls = [call for call in calls if not call.returned_s]
-        blocked_s = self._check_ping(now_s)
+        blocked_s = self._check_loop(now_s)
         late = [call for call in calls if call.deadline_s + self._after_s <= now_s]
         # A task on a blocked loop cannot even be cancelled, which is no fault of its handler.
         stuck = [
@@ -188,24 +191,28 @@ class StuckWatch:
         self._plan(self._next_check_s(calls, bool(stuck), now_s))
         self._note(stuck, blocked_s, now_s)
 
-    def _check_ping(self, now_s: float) -> float:
-        """Return for how long the asyncio loop has been blocked; 0 if it is not."""
+    def _check_loop(self, now_s: float) -> float:
+        """Return for how long the asyncio loop has been blocked, or 0; ping it if that is due."""
         ping = self._ping
-        if ping is None or ping.is_answered:
-            return 0.0
-        ping.missed_checks += 1
-        return now_s - ping.sent_s if ping.missed_checks >= _BLOCKED_CHECKS else 0.0
+        if ping is not None and not (ping.is_answered or ping.loop.is_closed()):
+            ping.missed_checks += 1
+            return now_s - ping.sent_s if ping.missed_checks >= _BLOCKED_CHECKS else 0.0
+        self._ping = None
+        is_due = ping is None or self._begun_s >= ping.sent_s
+        if is_due and (runner := self._runner()):
+            ping = _Ping(runner.loop, now_s)
+            with contextlib.suppress(RuntimeError):  # the program has closed its loop
+                runner.loop.call_soon_threadsafe(ping.answer, context=Context())
+                self._ping = ping
+        return 0.0
 
     def _next_check_s(self, calls: list[ServerCall], has_stuck: bool, now_s: float) -> float:
-        """Return when to check again if no new call comes; ping the loop of open async calls."""
-        if has_stuck or (self._ping is not None and not self._ping.is_answered):
-            return now_s + _CHECK_S
+        """Return when to check again if no new call comes."""
+        if self._ping is not None:
+            return now_s + _ANSWER_S
         instants_s = (call.deadline_s + self._after_s for call in calls)
         next_s = min((each for each in instants_s if each > now_s), default=inf)
-        if any(call.entry.is_async for call in calls):
-            self._send_ping()
-            next_s = min(next_s, now_s + min(_CHECK_S_MAX, now_s - self._begun_s))
-        return max(next_s, now_s + _CHECK_S)
+        return now_s + _CHECK_S if has_stuck else max(next_s, now_s + _CHECK_S)
 
     def _note(self, calls: list[ServerCall], blocked_s: float, now_s: float) -> None:
         """Publish and log what a check has found."""

@@ -93,6 +93,18 @@ class _Peer(Peer):
         """Take a response."""
 
 
+def _digest_of(service: str) -> bytes:
+    """Return the digest of a healthy server with five methods that call three other services."""
+    digest = center_pb2.Digest(span_s=65.0)
+    for number in range(3):
+        target = f"fleet.Dependency{number}"
+        digest.dependencies.add(service=service, target=target, calls=6000, timed=6000, sum_s=9.0)
+    for number in range(5):
+        times_s = {"most_above_s": 0.001, "most_below_s": 0.005, "earlier_below_s": 0.005}
+        digest.quick.add(service=service, method=f"method_{number}", calls=300, **times_s)
+    return digest.SerializeToString()
+
+
 class _Server(_Peer):
     def __init__(self, loop: Loop, number: int, address: str, service: str, drift_s: float) -> None:
         super().__init__(loop, number)
@@ -105,6 +117,7 @@ class _Server(_Peer):
         )
         self.report.service_rates.extend((1.0, 0.0, 100.0, 0.0))
         self.report.recent_calls.extend((60, 0, 100, 1000, 6000, 0, 2000, 10_000))
+        self.report.digest = _digest_of(service)
         self.running, self.weight = True, 1.0
         self._stays_until_s = 0.0
         self._drift_s, self._phase = drift_s, random.random()

@@ -1,0 +1,65 @@
+"""Incidents in a real cluster, as an operator sees them."""
+
+import json
+from contextlib import ExitStack
+
+import pytest
+from launch.centers import CenterCluster
+
+from libevrpc.cli.main import main
+from unit_test.center.chain import INCIDENTS, TOKEN, Chain, first_trouble, place_of
+from unit_test.support.pages import report, samples
+from unit_test.support.rpc import wait_until
+
+LIMIT_S = 30
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+def test_six_incidents_in_a_browser(browser, tmp_path, capsys):
+    """Leaves a screenshot in its folder."""
+    from selenium.common import WebDriverException
+    from selenium.webdriver.support.wait import WebDriverWait
+
+    # A live update may replace an element while it is used.
+    patiently = WebDriverWait(browser, LIMIT_S, 0.1, [WebDriverException]).until
+    with CenterCluster(tmp_path) as cluster, ExitStack() as stack:
+        target, address = cluster.target(), cluster.address(1)
+        chains = {
+            name: stack.enter_context(Chain(tmp_path, target, lambda _: target, f"{name}."))
+            for name in INCIDENTS
+        }
+        groups = (each for chain in chains.values() for each in chain.servers.values())
+        cluster.await_servers(*(server.address for group in groups for server in group))
+        guilty = {name: getattr(chain, name)() for name, chain in chains.items()}
+        for chain in chains.values():
+            chain.shop(pause_s=0.1)
+
+        def named():
+            page = report(address, "/cluster")
+            return {name: first_trouble(page, f"{name}.")[0] for name in chains}
+
+        wait_until(lambda: named() == guilty, LIMIT_S, lambda: f"{named()}, not {guilty}")
+        assert samples(address)["center_service_faults_per_second", "canary.Stock"] > 0
+        assert main(["status", address]) == 0
+        assert (
+            f"TROUBLE deadlock.Stock at {guilty['deadlock'][1]}: stuck" in capsys.readouterr().out
+        )
+        assert main(["status", address, "--check", "--json"]) == 0
+        _, link = first_trouble(json.loads(capsys.readouterr().out), "deadlock.")
+        assert link == f"http://{guilty['deadlock'][1]}/rpcz"
+
+        browser.execute_cdp_cmd("Network.enable", {})
+        headers = {"Authorization": f"Bearer {TOKEN}"}
+        browser.execute_cdp_cmd("Network.setExtraHTTPHeaders", {"headers": headers})
+        for name, comment in (("deadlock", "the deadlock"), ("blocked_loop", "the blocked loop")):
+            browser.get(f"http://{address}/")
+            assert "canary.Orders" in browser.find_element("css selector", "#service_map svg").text
+            browser.save_screenshot(tmp_path / "cluster.png")
+            server = guilty[name][1]
+            patiently(lambda _, server=server: [browser.find_element("link text", server).click()])
+            place = place_of(comment)
+            patiently(
+                lambda _, place=place: place in browser.find_element("class name", "alarm").text
+            )

@@ -1,0 +1,163 @@
+"""What the pages of a center make of given digests."""
+
+import json
+import random
+from html.parser import HTMLParser
+from types import SimpleNamespace
+
+import pytest
+
+from center.core.events import NodeStatus
+from center.core.map_state import MapState
+from center.core.messages import State
+from center.monitoring import service_map, trouble
+from center.monitoring.figures import Figures
+from center.monitoring.history import History
+from center.monitoring.monitor import ClusterView
+from center.monitoring.overview import Overview
+from center.serving.long_polls import WaitingClients
+from center.serving.served_snapshot import ServedSnapshot
+from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState
+from libevrpc.cluster.findings import DIGEST_BYTES_MAX
+from libevrpc.gen.center_pb2 import Digest, ReportRequest
+
+
+class Cluster:
+    def __init__(self):
+        self.figures = Figures(60.0)
+        self.entries = []
+
+    def add(self, service, *findings, calls=(), state=ServerState.UP, report=(), **more):
+        address = f"127.7.7.7:{10000 + len(self.entries)}"
+        self.entries.append(ServerEntry(address, (service,), state=state))
+        digest = Digest(
+            span_s=60,
+            findings=[{"service": service, "text": "text"} | each for each in findings],
+            dependencies=[{"service": service, "target": each, "calls": 60} for each in calls],
+            **more,
+        )
+        fields = {"digest": digest.SerializeToString(), "recent_calls": [60, 0, 1000, 0]}
+        fields |= {"services": [service], "service_rates": [1, 0]} | dict(report)
+        self.figures.keep(address, ReportRequest(**fields))
+        return address
+
+    def view(self):
+        served = ClusterMap("c", 1, 1, tuple(self.entries), (), (1,))
+        status = NodeStatus(
+            1, State.LEADING, 1, 1, 1, 1, (1, 1), 0, "c", True, (), served.servers, ""
+        )
+        snapshot = ServedSnapshot({}, map=MapState.of(served))
+        overview = Overview(lambda: snapshot, self.figures, {}, {})
+        return ClusterView(status, snapshot, WaitingClients(lambda: snapshot), overview)
+
+    def page(self, accept="application/json"):
+        head = SimpleNamespace(path="/cluster", query="", headers={"accept": accept})
+        body = self.view().page(SimpleNamespace(head=head), History(print), ["cluster"]).body
+        return json.loads(body) if "json" in accept else body.decode()
+
+    def trouble(self):
+        return [(each["service"], each["server"], each["kind"]) for each in self.page()["trouble"]]
+
+
+@pytest.fixture
+def cluster():
+    return Cluster()
+
+
+def failing(target, *addresses, deeper=""):
+    return {
+        "kind": "failing dependency",
+        "target": target,
+        "addresses": addresses,
+        "deeper": deeper,
+    }
+
+
+def test_a_cause_precedes_what_may_follow_from_it(cluster):
+    middle = cluster.add("A", {"kind": "overloaded"}, calls=["B"])
+    cluster.add("B", calls=["C"])
+    last = cluster.add("C", {"kind": "slow"})
+    cluster.add("Front", failing("A", middle), failing("A", deeper="C.get"), calls=["A"])
+    assert cluster.trouble() == [("C", last, "slow"), ("A", middle, "overloaded")]
+    page = cluster.page()
+    assert page["trouble"][1]["text"].endswith("follow from the trouble of C.")
+    assert [each["service"] for each in page["services"]] == ["A", "C", "B", "Front"]
+
+
+def test_services_that_call_each_other_do_not_excuse_each_other(cluster):
+    first = cluster.add("A", failing("B", "127.7.7.7:10001"), calls=["B"])
+    second = cluster.add("B", failing("A", first), calls=["A"])
+    assert [each[:2] for each in cluster.trouble()] == [("A", first), ("B", second)]
+
+
+def test_a_failure_further_down_is_named_if_the_next_hop_reports_nothing(cluster):
+    caller = cluster.add("Front", failing("Outside", "127.9.9.9:1", deeper="shop.Stock.count"))
+    [row] = cluster.page()["trouble"]
+    assert (row["service"], row["server"], row["page"]) == ("shop.Stock", "", f"{caller}/rpcz")
+
+
+def test_a_service_without_a_live_server_is_down_and_explains_its_callers(cluster):
+    cluster.add("Stock", state=ServerState.SUSPECT)
+    cluster.add("Orders", failing("Stock"))
+    assert cluster.trouble() == [("Stock", "", "down")]
+
+
+def test_a_server_of_the_earlier_release_is_named_by_its_callers_and_has_a_rate_of_faults(cluster):
+    report = {"digest": b"", "service_rates": [10, 8], "errors": 8, "faults": 2}
+    old = cluster.add("Stock", report=report)
+    cluster.add("Orders", failing("Stock", old))
+    assert cluster.trouble() == [("Stock", old, "failing dependency")]
+    assert "send no findings, as those of earlier releases: 1." in cluster.page("text/plain")
+    metrics = {each.name: each.values for each in cluster.view().metrics()}
+    assert metrics["center_service_faults_per_second"] == {("Stock",): 2, ("Orders",): 0}
+    assert metrics["center_service_errors_per_second"] == {("Stock",): 8, ("Orders",): 0}
+
+
+def test_calls_that_are_long_everywhere_are_no_trouble(cluster):
+    speed = {"service": "S", "method": "m", "most_above_s": 5, "most_below_s": 10}
+    for _ in range(3):
+        cluster.add("S", slow=[speed | {"earlier_below_s": 10}])
+    assert cluster.trouble() == []
+    slower = cluster.add("S", slow=[speed | {"most_above_s": 60, "most_below_s": 0}])
+    assert cluster.trouble() == [("S", slower, "slow")]
+
+
+def test_the_page_is_bounded(cluster):
+    for number in range(200):
+        cluster.add("Many", {"kind": "stuck"})
+        cluster.add(f"S{number}", {"kind": "failing"}, calls=[f"S{n}" for n in range(number % 14)])
+    page = cluster.page()
+    assert (len(page["trouble"]), len(page["service_map"])) == (trouble.ROWS_MAX, 1000)
+    assert "195 more" in page["trouble"][trouble.SERVERS_NAMED_MAX]["text"]
+    assert f"of 1280 arrows and {service_map.BOXES_MAX} services" in cluster.page("text/html")
+
+
+def test_names_stay_text(cluster):
+    name = "\"'><script>alert(1)</script><a href=javascript:1>\x1b[2J"
+    finding = failing(name, f"{name}/x") | {"text": name}
+    cluster.add(name, finding, {"kind": name, "text": name}, calls=[name, f"{name}2"])
+    tags = []
+    parser = HTMLParser()
+    parser.handle_starttag = lambda tag, attributes: tags.append((tag, dict(attributes)))
+    parser.feed(html := cluster.page("text/html"))
+    assert [tag for tag, _ in tags].count("script") == 1
+    links = {each["href"] for tag, each in tags if "href" in each and tag == "a"}
+    assert all(
+        each.startswith(("cluster", "service?name=%22", "//127.7.7.7:", "#")) for each in links
+    )
+    assert "\x1b" not in html + cluster.page("text/plain")
+
+
+def test_damaged_digests_break_no_page(cluster):
+    rng = random.Random(1)
+    cluster.add("S", failing("T", "a", deeper="U.m"), {"kind": "refused", "target": "T"}, calls="T")
+    speed = {"service": "S", "method": "m", "most_above_s": 5, "earlier_below_s": 1}
+    whole = cluster.figures.of(cluster.entries[0].address).digest
+    whole += Digest(slow=[speed], faults={"S": 3}).SerializeToString()
+    for _ in range(300):
+        damaged = bytearray(whole)
+        damaged[rng.randrange(len(whole))] = rng.choice([0, 127, 255, rng.randrange(256)])
+        cluster.add("S", report={"digest": bytes(damaged)})
+    long = cluster.add("S", {"kind": "stuck", "text": "x" * DIGEST_BYTES_MAX})
+    assert "<svg" in cluster.page("text/html")
+    assert long not in [server for _, server, _ in cluster.trouble()]

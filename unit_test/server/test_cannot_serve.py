@@ -1,0 +1,195 @@
+"""A process whose lifespan has ended, that is stuck, or that has grown, stops or is replaced."""
+
+import asyncio
+import sys
+import textwrap
+import threading
+
+import pytest
+from launch.process import HOST, Process, free_ports
+
+from libevrpc import EvrpcError, RpcClient, RpcServer, lifespan
+from unit_test.support.pages import get, report, samples
+from unit_test.support.rpc import WAIT_S, wait_until
+
+pytestmark = pytest.mark.live
+
+
+class Feed:
+    @lifespan
+    async def follow(self):
+        async def fail():
+            await self.lost.wait()
+            raise ConnectionError
+
+        self.lost = asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(fail())
+            yield
+            task.cancel()
+
+    async def lose(self):
+        self.lost.set()
+        await asyncio.sleep(0.1)
+        return "finished"
+
+
+@pytest.mark.parametrize("edition", ["0.3", "0.4"])
+def test_only_edition_04_drains_and_stops_after_its_lifespan(rpc_serve, caplog, edition):
+    served = rpc_serve(Feed(), edition=edition, drain_s=WAIT_S)
+    assert served.client.call("Feed.lose") == "finished"
+    assert "lifespan has ended" in caplog.text
+    assert served.server.wait(WAIT_S if edition == "0.4" else 0) is (edition == "0.4")
+
+
+@pytest.mark.parametrize("during_start", [False, True])
+def test_run_raises_after_the_lifespan_has_ended(during_start):
+    async def lose():
+        feed.lost.set()
+        await asyncio.sleep(0.01)
+
+    class Later:
+        @lifespan
+        async def start(self):
+            await lose() if during_start else asyncio.get_running_loop().call_later(0.1, set_lost)
+            yield
+
+        def ping(self):
+            return 1
+
+    def set_lost():
+        feed.lost.set()
+
+    for run in (RpcServer.run, lambda server: asyncio.run(server.run_async())):
+        server = RpcServer("127.0.0.1:0", edition="0.4")
+        server.add_object(feed := Feed())
+        server.add_object(Later())
+        with pytest.raises(EvrpcError, match=r"the lifespan Feed\.follow has ended"):
+            run(server)
+
+
+PROGRAM = """
+    import asyncio, os, threading
+    import libevrpc
+
+    kept = []
+
+    class Work:
+        @libevrpc.lifespan
+        async def live(self):
+            self._task = asyncio.current_task()
+            yield
+
+        def pid(self):
+            return os.getpid()
+
+        def hang(self):
+            threading.Event().wait()
+
+        def grow(self):
+            kept.append(b"x" * 2**27)
+
+        async def end(self):
+            self._task.cancel()
+"""
+
+
+@pytest.fixture
+def serve(tmp_path):
+    processes = []
+
+    def start(**settings):
+        (tmp_path / "work.py").write_text(textwrap.dedent(PROGRAM))
+        variables = {f"LIBEVRPC_SERVER_{key.upper()}": str(each) for key, each in settings.items()}
+        words = [sys.executable, "-m", "libevrpc", "serve", "work:Work", "--listen", "127.0.0.1:0"]
+        made = Process(words, tmp_path / "log", variables | {"PYTHONPATH": str(tmp_path)})
+        made.start()
+        processes.append(made)
+        made.address = made.first_line().split()[-1]
+        return made
+
+    yield start
+    for each in processes:
+        each.end()
+
+
+def children(server):
+    return {each["pid"]: each["address"] for each in report(server.address, "/status")["processes"]}
+
+
+def call(address, method, timeout_s=WAIT_S):
+    with RpcClient(address, timeout_s=timeout_s) as client:
+        return client.future(f"Work.{method}").exception()
+
+
+def test_serve_exits_with_a_failure_after_the_lifespan_has_ended(serve):
+    server = serve(edition="0.4")
+    call(server.address, "end")
+    assert server.wait(WAIT_S) == 1
+    assert "the lifespan Work.live has ended" in server.log.read_text().splitlines()[-1]
+
+
+def test_the_probe_port_fails_both_probes(rpc_serve):
+    class Work:
+        def hang(self):
+            free.wait()
+
+    free = threading.Event()
+    probes = f"{HOST}:{free_ports(1, HOST)[0]}"
+    served = rpc_serve(Work(), workers=1, stuck_s=0.1, probe_listen=probes)
+    call(served.address, "hang", 0.3)
+    try:
+        wait_until(lambda: get(probes, "/health/live")[0] == 503)
+        assert get(probes, "/health/ready") == (503, "all 1 workers are stuck (stuck_s = 0.1)")
+    finally:
+        free.set()
+
+
+@pytest.mark.slow
+def test_children_are_listed_together_and_replaced_when_they_cannot_serve(serve):
+    server = serve(processes=2, workers=2, stuck_s=0.1, drain_s=0, edition="0.4")
+    before = children(server)
+    for address in before.values():
+        call(address, "hang", 0.3)
+
+    def stuck():
+        rows = report(server.address, "/rpcz")["running_calls"]
+        return {e["pid"] for e in rows if e["state"] == "STUCK" and "Work.hang" in e["stack"][-1]}
+
+    wait_until(lambda: stuck() == set(before))
+    wait_until(lambda: samples(server.address)[("server_calls_stuck",)] == 2)
+    first, second = before.values()
+    call(first, "hang", 0.3)
+    wait_until(lambda: "probes fail" in server.log.read_text())
+    call(second, "end")
+    for reason in ("all 2 workers are stuck (stuck_s = 0.1)", "the lifespan Work.live has ended"):
+        wait_until(lambda reason=reason: f"{reason}; starting another" in server.log.read_text())
+    wait_until(lambda: server.log.read_text().count("listens on") == 4)
+    assert not set(children(server)) & set(before)
+
+
+@pytest.mark.slow
+def test_children_that_have_grown_are_replaced_in_turn_without_a_failed_call(serve):
+    server = serve(processes=2, process_memory_bytes_max="150 MiB")
+    before = children(server)
+    for address in before.values():
+        call(address, "grow")
+    with RpcClient(server.address, timeout_s=WAIT_S) as client:
+
+        def is_replaced():
+            client.call("Work.pid")
+            return server.log.read_text().count("listens on") == 4
+
+        wait_until(is_replaced)
+    log = server.log.read_text()
+    assert log.count("more than process_memory_bytes_max") == 2
+    assert "all processes are replaced" not in log
+    assert not set(children(server)) & set(before)
+
+
+@pytest.mark.slow
+def test_a_child_that_starts_too_large_is_only_logged(serve):
+    server = serve(processes=2, process_memory_bytes_max="1 MiB")
+    wait_until(lambda: server.log.read_text().count("it is kept") == 2)
+    threading.Event().wait(1.6)  # a report and a turn of the parent
+    assert "replacing" not in server.log.read_text()
