@@ -248,6 +248,6 @@ def test_stacks():
         "rows",
         "read",
     ]
-    assert thread_stack(thread_frames()[threading.get_ident()])[0].startswith("test_stacks (")
+    assert thread_stack(thread_frames()[threading.get_ident()])[1].startswith("test_stacks (")
     with pytest.raises(StopIteration):
         reader.send(None)

@@ -33,7 +33,7 @@ from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import send_oneway
 from libevrpc.client.future import CallFuture, Response, waited
 from libevrpc.client.method import MethodSpec, open_protocol, typed_method
-from libevrpc.client.options import CallOptions, CallSettings, parse_options
+from libevrpc.client.options import CallOptions, CallSettings, inherit, parse_options
 from libevrpc.client.proxy import Proxy, ProxyArguments, Service
 from libevrpc.client.router import Router
 from libevrpc.client.streaming import Exchange, StreamCall, new_stream, offer_stream
@@ -328,11 +328,15 @@ class ClientBase:
             or key is not None
             or idempotent is not None
         )
-        if has_own_options or scope or defaults.settings.intercepted:
+        if has_own_options:
             return parse_options(
                 defaults, timeout_s, controller, key, idempotent, metadata, scope, oneway
             )
-        return defaults
+        if scope is None:
+            return defaults.copy_defaults() if defaults.settings.intercepted else defaults
+        options = defaults.copy_defaults()
+        inherit(options, scope, oneway)
+        return options
 
     def _make_defaults(self, spec: MethodSpec) -> CallOptions:
         # `close` replaces the dict, so defaults that are made meanwhile go to the discarded one.

@@ -243,11 +243,11 @@ def parse_options(
         options.hedged = options.idempotent and key is None
         options.choose_path()
     if scope is not None:
-        _inherit(options, scope, oneway)
+        inherit(options, scope, oneway)
     return options
 
 
-def _inherit(options: CallOptions, scope: CallScope, oneway: bool) -> None:
+def inherit(options: CallOptions, scope: CallScope, oneway: bool) -> None:
     """Link a call to the one that the calling handler serves; add its metadata and deadline."""
     if (served := scope.call) is None:
         return

@@ -50,10 +50,15 @@ FOREIGN_VARIABLES = {"SERVICE_HOST"}
 """Set by Kubernetes beside a service that is called libevrpc-server."""
 EXAMPLES = {"get_count", "long_name"}
 """Names that pages make up outside their examples."""
-MONITORS = ("center/monitoring/monitor.py", "libevrpc/server/monitoring/monitor.py")
+MONITORS = (
+    "center/monitoring/monitor.py",
+    "libevrpc/server/monitoring/monitor.py",
+    "libevrpc/net/expiry.py",
+)
 """The files that name the metrics, without their prefix."""
 COMPOSED_METRICS = (
-    *(f"center_service_{x}" for x in ("calls_per_second", "errors_per_second", "clients")),
+    *(f"center_service_{x}_per_second" for x in ("calls", "errors", "faults")),
+    "center_service_clients",
     *(f"server_connections_{x}_total" for x in ("accepted", "overflowed", "timed_out")),
 )
 """The metrics whose names those files put together from parts."""
