@@ -248,6 +248,8 @@ def test_stacks():
         "rows",
         "read",
     ]
-    assert thread_stack(thread_frames()[threading.get_ident()])[1].startswith("test_stacks (")
+    with ThreadPoolExecutor(1) as pool:
+        frames = pool.submit(thread_frames).result()
+    assert any("test_stacks (" in each for each in thread_stack(frames[threading.get_ident()]))
     with pytest.raises(StopIteration):
         reader.send(None)

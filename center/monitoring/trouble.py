@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
+from math import inf
 from statistics import median
 from typing import NamedTuple
 
@@ -16,7 +17,7 @@ from center.monitoring.pacing import paced
 from center.monitoring.rows import services_of
 from center.monitoring.service_map import Digested, arrows_of, service_url
 from libevrpc.balancing.tags import share_of
-from libevrpc.cluster.findings import ADDRESSES_MAX, Kind
+from libevrpc.cluster.findings import ADDRESSES_MAX, USUAL_CALLS_MIN, Kind
 from libevrpc.gen.center_pb2 import Finding, MethodSpeed
 from libevrpc.net.addresses import UNIX_PREFIX
 
@@ -25,7 +26,7 @@ SERVERS_NAMED_MAX = 5
 """Of one service with one kind of trouble; one more row counts the others."""
 _SLOWER_FACTOR = 4.0
 _RANKS: Mapping[str, int] = {kind: rank for rank, kind in enumerate(Kind)}
-_CAN_FOLLOW = Kind.OVERLOADED, Kind.SLOW, Kind.DEPENDENCY
+_CAN_FOLLOW = Kind.OVERLOADED, Kind.SLOW, Kind.DEPENDENCY, Kind.NESTED
 """The kinds of trouble that a dependency can cause."""
 
 
@@ -90,6 +91,7 @@ class _Cluster:
         slow = [row for row in self._slow_rows() if (row.service, row.server) not in named]
         troubled = {row.service for row in (*rows, *slow)}
         causes = {service: self._troubled_below(service, troubled) for service in troubled}
+        rows = [row for row in rows if row.kind != Kind.NESTED or not causes[row.service]]
         rows += [row for row in slow if not causes[row.service]]
 
         def cause_of(row: Trouble) -> str:
@@ -198,10 +200,13 @@ class _Cluster:
         bounds_s: dict[tuple[str, str], list[float]] = {each: [] for each in methods}
         for _, digest in paced(self._servers if methods else ()):
             for each in digest.quick[:] + digest.slow[:]:
-                if (found := bounds_s.get((each.service, each.method))) is not None:
-                    found.append(each.most_below_s or float("inf"))
+                # A few quick calls prove nothing about a method whose durations vary.
+                is_known = each.earlier_below_s or each.calls >= USUAL_CALLS_MIN
+                if is_known and (found := bounds_s.get((each.service, each.method))) is not None:
+                    found.append(max(each.most_below_s or inf, each.earlier_below_s))
         return {
-            name: median(sorted(each)[: (len(each) + 1) // 2]) for name, each in bounds_s.items()
+            name: median(sorted(each)[: (len(each) + 1) // 2] or [inf])
+            for name, each in bounds_s.items()
         }
 
     def _troubled_below(self, service: str, troubled: set[str]) -> str:

@@ -15,8 +15,11 @@ OTHERS = "(others)"
 _FAILURES_MAX = 64
 """Kinds of failures of one dependency. A further kind replaces the one that is longest past."""
 _REFUSAL_CODES = StatusCode.INVALID_ARGUMENT, StatusCode.UNAUTHENTICATED, StatusCode.UNIMPLEMENTED
-_ACCESS_REFUSAL = re.compile(r".+ may not call \S+")
-"""Only its text tells the refusal of an access rule from an application's PERMISSION_DENIED."""
+_IDENTITY_REFUSALS = {
+    StatusCode.PERMISSION_DENIED: re.compile(r" may not call \S+$"),
+    StatusCode.UNAUTHENTICATED: re.compile("the token that was sent|no token was sent"),
+}
+"""Only the text tells a server's refusal from that of an application, as of a wrong password."""
 
 
 class Hop(NamedTuple):
@@ -25,6 +28,7 @@ class Hop(NamedTuple):
     Attributes:
         address: of the server of its last try; empty if it had none.
         deeper: the origin that this server has named, if any.
+        is_trouble: False if its error is an ordinary answer, such as a declared exception.
     """
 
     service: str
@@ -32,6 +36,7 @@ class Hop(NamedTuple):
     address: str
     started_s: float
     deeper: str = ""
+    is_trouble: bool = True
 
     @property
     def label(self) -> str:
@@ -52,9 +57,21 @@ def is_refusal(error: RpcError) -> bool:
     """Return True if a server has refused a call's arguments, token or method name."""
     if DECLARED_FIELD in error.details:
         return False
-    if error.code is StatusCode.PERMISSION_DENIED:
-        return _ACCESS_REFUSAL.fullmatch(str(error.text)) is not None
-    return error.code in _REFUSAL_CODES
+    return error.code in _REFUSAL_CODES or _refuses_identity(error)
+
+
+def is_unexpected_refusal(error: RpcError) -> bool:
+    """Return True if an error with a `hop` refuses the caller's identity, or finds no service.
+
+    A handler may well catch any other refusal in its normal work.
+    """
+    is_missing = error.code is StatusCode.UNIMPLEMENTED and not error.hop.address
+    return is_missing or _refuses_identity(error)
+
+
+def _refuses_identity(error: RpcError) -> bool:
+    pattern = _IDENTITY_REFUSALS.get(error.code)
+    return pattern is not None and pattern.search(str(error.text)) is not None
 
 
 class Failure(NamedTuple):
@@ -86,7 +103,7 @@ class Dependency:
 
     def add_failure(self, hop: Hop, code: StatusCode, is_refused: bool) -> None:
         """Count a call that has failed."""
-        kind = Failure(hop.address, code, is_refused, hop.deeper)
+        kind = Failure(hop.address, code, is_refused and bool(hop.address), hop.deeper)
         with self._lock:
             self.errors += 1
             self._failures[kind] = self._failures.pop(kind, 0) + 1

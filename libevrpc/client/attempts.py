@@ -25,7 +25,7 @@ from typing import Any
 
 from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.retry import FailureKind, Retry, kind_of
-from libevrpc.call.nested import Dependency, Hop, is_refusal
+from libevrpc.call.nested import Dependency, Hop, is_refusal, is_unexpected_refusal
 from libevrpc.call.stream import ClientStream
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
@@ -614,7 +614,10 @@ class Attempts:
             error = copy(error)
         address = "" if self._endpoint is None else self._endpoint.address
         spec = options.spec
-        error.hop = Hop(spec.service, spec.method, address, self.started_s, error.origin)
+        is_trouble = is_fault(error) or is_refusal(error) or self._is_expiry(error, now_s)
+        error.hop = Hop(
+            spec.service, spec.method, address, self.started_s, error.origin, is_trouble
+        )
         if options.dependency is not None:
             self._count_nested(options.dependency, now_s)
             self._count_failure(options.dependency, error, now_s)
@@ -637,15 +640,15 @@ class Attempts:
         """Count a handler's failed call as an error if that needs an operator's attention."""
         code = error.code
         scope = self.options.scope
-        is_refused = is_refusal(error)
+        is_refused = is_unexpected_refusal(error)
         if self.stream is not None and self.stream.connected and not is_refused:
             counts = code in _STREAM_FAULTS
         elif self._is_expiry(error, now_s):
             code = StatusCode.DEADLINE_EXCEEDED
             served = scope.call if scope is not None and self.options.own_timeout_s else None
             counts = served is None or error.hop.had_time(served.arrived_s, served.deadline_s)
-        else:  # `Escapes` counts refused arguments, unless the handler expects them
-            counts = is_fault(error) or (is_refused and code is not StatusCode.INVALID_ARGUMENT)
+        else:  # `Escapes` counts the other refusals, unless the handler expects them
+            counts = is_refused or is_fault(error)
         if counts:
             dependency.add_failure(error.hop, code, is_refused)
 

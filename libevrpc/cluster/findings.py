@@ -8,6 +8,8 @@ DIGEST_BYTES_MAX = 8192
 """A center drops a longer `Digest`."""
 ADDRESSES_MAX = 8
 """Of one `Finding`."""
+USUAL_CALLS_MIN = 20
+"""So many calls show how long a method usually takes."""
 FAILURES_MIN = 3
 _FAILING_SHARE = 0.05
 
@@ -24,6 +26,8 @@ class Kind(StrEnum):
     OVERLOADED = "overloaded"
     SLOW = "slow"
     DEPENDENCY = "failing dependency"
+    NESTED = "failing in nested calls"
+    """Its calls fail in their own calls, although few of those fail."""
 
 
 def is_failing(failures: float, calls: float) -> bool:

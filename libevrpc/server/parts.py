@@ -98,7 +98,7 @@ class ServerParts:
             self.ports = factories.ports(settings, bool(settings.token_file) or checks_certificates)
         self.threads = ServerThreads(settings, self.policy, self._authenticator, tls)
         watch = self.threads.watch
-        self.membership = Membership(server, self.state, self.ports, ready_check, watch.why_stuck)
+        self.membership = Membership(server, self.state, self.ports, ready_check, watch)
         self.services = ServiceTable(
             settings, self.state, self.policy, hooks, self.threads, self.membership
         )

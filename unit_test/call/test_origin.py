@@ -1,6 +1,7 @@
 """An error names the hop at which it began, and the server that passes it on logs it."""
 
 import asyncio
+import contextlib
 import copy
 import sys
 import threading
@@ -49,6 +50,19 @@ class Relay:
     def then_slow(self, what):
         self.work(what)
         threading.Event().wait(2)
+
+    def caught(self, what):
+        with contextlib.suppress(RpcError):
+            self.work(what)
+
+    def wrapped(self, what):
+        try:
+            self.work(what)
+        except RpcError as error:
+            raise ValueError from error
+
+    def grouped(self, what):
+        raise ExceptionGroup("", [self._client.future(self._method, what).exception()])
 
     def any(self, name):
         return self._client.call(name)
@@ -179,6 +193,29 @@ def test_a_declared_exception_passes_without_a_log_entry(rpc_serve, caplog):
             rpc_serve(kind(), edition="0.4").client.proxy(Last).work("sold out")
         assert caught.value.__cause__.origin == "Last.work"
     assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("method", "status", "errors", "causes"),
+    [
+        ("work", "INTERNAL", 1, ["nested"]),
+        ("grouped", "INTERNAL", 1, ["nested"]),
+        ("wrapped", "NOT_FOUND", 0, ["UNKNOWN"]),
+        ("work", "NOT_FOUND", 0, []),
+        ("work", "UNAUTHENTICATED", 1, []),
+        ("caught", "UNAUTHENTICATED", 0, []),
+        ("caught", "UNIMPLEMENTED", 0, []),
+        ("caught", "UNAVAILABLE", 1, []),
+    ],
+)
+def test_a_failure_is_counted_for_the_dependency_or_the_handler(
+    chain, method, status, errors, causes
+):
+    error = chain(Relay).future(f"Hop0.{method}", status).exception()
+    assert method == "caught" or error.origin == "Last.work"
+    parts = parts_of(chain.served.server)
+    assert parts.policy.dependencies["Hop0"]["Last"].errors == errors
+    assert [e.cause for loop in parts.threads.pool for e in loop.calls.history.causes] == causes
 
 
 def test_names_that_callers_choose_cannot_fill_the_counts(chain):

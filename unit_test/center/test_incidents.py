@@ -25,7 +25,7 @@ class Reports:
     """Takes reports as a center does. A real one cannot run in virtual time."""
 
     DESCRIPTOR = center_pb2.DESCRIPTOR.services_by_name["Center"]
-    centers = pull = status = staticmethod(lambda request: None)
+    centers = status = staticmethod(lambda request: None)
 
     def __init__(self):
         self.figures = Figures(3.0)
@@ -39,6 +39,11 @@ class Reports:
         self.rows[address] = ServerEntry(address, tuple(request.services), tags=tuple(request.tags))
         self.figures.keep(address, request)
         return center_pb2.ReportResponse(centers=[self.address], places=[self.address], in_map=True)
+
+    def pull(self, request, controller):
+        if request.wait_ms:
+            controller.defer()
+        return center_pb2.PullResponse(map=ClusterMap("c", 1, 1, (), (), (1,)).encode())
 
     def goodbye(self, request):
         self.rows.pop(request.address, None)
@@ -113,6 +118,14 @@ def test_a_dependency_outside_the_cluster_is_named_by_its_callers(world, center,
     chain.shop()
     expected = [("Elsewhere", outside.address, "failing dependency")]
     assert within_limit(world, lambda: center.trouble() == expected), center.trouble()
+
+
+def test_a_service_without_a_server_is_named_and_not_its_callers(world, center, chain):
+    for orders in chain.orders:
+        orders.client = chain.stack.enter_context(RpcClient(f"center://{center.address}"))
+        orders.stock = "Stokc"
+    chain.shop()
+    assert within_limit(world, lambda: center.trouble() == [("Stokc", "", "failing dependency")])
 
 
 def test_a_service_that_has_become_slow_everywhere_is_named_and_not_its_callers(

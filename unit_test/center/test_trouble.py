@@ -122,6 +122,21 @@ def test_calls_that_are_long_everywhere_are_no_trouble(cluster):
     assert cluster.trouble() == [("S", slower, "slow")]
 
 
+def test_a_few_calls_of_a_method_whose_durations_vary_accuse_no_server(cluster):
+    speed = {"service": "S", "method": "m", "calls": 3, "earlier_below_s": 0.5}
+    for earlier_s in (0.5, 0.5, 0.0):
+        cluster.add("S", quick=[speed | {"most_below_s": 0.005, "earlier_below_s": earlier_s}])
+    cluster.add("S", slow=[speed | {"most_above_s": 0.25, "most_below_s": 0.5}])
+    assert cluster.trouble() == []
+
+
+def test_failures_in_nested_calls_are_listed_only_without_a_cause_below(cluster):
+    caller = cluster.add("A", {"kind": "failing in nested calls"}, calls=["B"])
+    assert cluster.trouble() == [("A", caller, "failing in nested calls")]
+    cause = cluster.add("B", {"kind": "stuck"})
+    assert cluster.trouble() == [("B", cause, "stuck")]
+
+
 def test_the_page_is_bounded(cluster):
     for number in range(200):
         cluster.add("Many", {"kind": "stuck"})

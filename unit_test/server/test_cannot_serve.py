@@ -192,4 +192,4 @@ def test_a_child_that_starts_too_large_is_only_logged(serve):
     server = serve(processes=2, process_memory_bytes_max="1 MiB")
     wait_until(lambda: server.log.read_text().count("it is kept") == 2)
     threading.Event().wait(1.6)  # a report and a turn of the parent
-    assert "replacing" not in server.log.read_text()
+    assert "will be replaced" not in server.log.read_text()

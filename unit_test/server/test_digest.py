@@ -21,6 +21,7 @@ class Server:
         self.counts = Counts(0.0)
         self.digester = Digester(0.0)
         self.latency = Histogram()
+        self.stuck = Stuck()
 
     def run(self, seconds, good=0, bad=0, cause="UNKNOWN", took_s=0.001):
         """Have so many calls end in each second, and return the last digest."""
@@ -31,7 +32,7 @@ class Server:
                 self.latency.add(took_s)
             self.counts.durations["S", "m"] = self.latency.counts
             self.counts = replace(self.counts, at_s=self.counts.at_s + 1)
-            digest = Digest.FromString(self.digester.digest(deepcopy(self.counts), Stuck()))
+            digest = Digest.FromString(self.digester.digest(deepcopy(self.counts), self.stuck))
         self.kinds = [each.kind for each in digest.findings]
         return digest
 
@@ -71,18 +72,25 @@ def test_an_ejected_server_is_named_as_long_as_its_trial_calls_fail(server):
         (Cause.OVERLOAD, ["overloaded"], True),
         ("DEADLINE_EXCEEDED", ["slow"], True),
         (Cause.TOKEN, ["refusing"], False),
-        (Cause.NESTED, [], True),
+        (Cause.NESTED, ["failing in nested calls"], True),
     ],
 )
 def test_the_kind_follows_the_cause(server, cause, kinds, is_fault):
-    digest = server.run(5, bad=10, cause=cause)
+    digest = server.run(21, good=1, bad=10, cause=cause)
     assert (server.kinds, "S" in digest.faults) == (kinds, is_fault)
+
+
+@pytest.mark.parametrize(("cause", "others"), [("UNKNOWN", ["failing"]), (Cause.OVERLOAD, [])])
+def test_stuck_work_explains_only_late_calls(server, cause, others):
+    server.stuck = Stuck(1, "S", "m", 9.0)
+    server.run(5, bad=10, cause=cause)
+    assert server.kinds == ["stuck", *others]
 
 
 def test_a_method_is_compared_with_its_past_by_its_latest_calls(server):
     [speed] = server.run(20, good=1, took_s=0.3).slow
     assert (speed.most_above_s, speed.earlier_below_s) == pytest.approx((0.25, 0.001))
-    assert not server.run(20, good=1).slow
+    assert not server.run(40, good=3).slow
 
 
 def test_long_and_broken_names_do_not_exceed_the_limit():
@@ -95,3 +103,11 @@ def test_long_and_broken_names_do_not_exceed_the_limit():
     encoded = Digester(0.0).digest(counts, Stuck(1, "S", "m", 9.0))
     assert len(encoded) <= DIGEST_BYTES_MAX
     assert Digest.FromString(encoded).findings[0].kind == "stuck"
+
+
+def test_a_slow_method_stays_so_although_some_of_its_calls_are_quick(server):
+    server.run(70)
+    for number in range(30):
+        digest = server.run(1, good=1, took_s=0.3 if number % 3 else 0.001)
+        assert digest.slow or number < 8
+        server.run(3)

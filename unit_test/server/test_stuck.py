@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import gc
+import inspect
 import json
 import sys
 import threading
@@ -232,3 +234,29 @@ def test_the_watch_sleeps_while_no_call_comes(world, shop):
     served.client.call("Shop.quick")
     world.advance(2)
     assert not {"libevrpc-dispatch", "libevrpc-asyncio"} & set(world.wakeups_within(600))
+
+
+def test_without_a_deadline_a_handler_is_stuck_long_after_its_caller_has_left(world, shop):
+    served = shop(call_timeout_max_s=500)
+    patient, hasty = (served.client.future("Shop.lock", timeout_s=each) for each in (1000, 100))
+    stream = served.client.stream("Shop.rows")
+    world.advance(20)
+    for each in (patient, hasty, stream):
+        each.cancel()
+    world.advance(7)
+    assert [each["state"] for each in running(served)] == ["STUCK", "cancelled", "cancelled"]
+
+
+def test_a_look_at_the_stacks_keeps_no_frame_alive(world, shop):
+    served = shop()
+    served.client.future("Shop.lock")
+    world.advance(1)
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        parts_of(served.server).threads.watch.list_running()
+        gc.collect()
+        assert not [each for each in gc.garbage if inspect.isframe(each)]
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()

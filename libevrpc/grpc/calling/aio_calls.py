@@ -273,13 +273,18 @@ class Call(BaseCall):
         if state.outcome.cancelled():
             raise asyncio.CancelledError
         if state.error is not None:
-            raise aio.AioRpcError(
+            error = aio.AioRpcError(
                 state.code(),
                 await self.initial_metadata(),
                 aio.Metadata(*state.trailers()),
                 state.details(),
                 state.debug_text(),
-            ) from state.error.__cause__
+            )
+            vars(error)["hop"] = state.error.hop  # for the origin, if it escapes from a handler
+            try:
+                raise error from state.error.__cause__
+            finally:
+                del error  # its traceback refers to this frame, which makes a cycle
 
     async def _ended(self) -> CallState:
         self._state.expect_no_reader()

@@ -59,6 +59,12 @@ class Call(_Bases):
         """Return a failed call as the error that a blocking call raises. Not for users."""
         return BlockingCall(self._call_state, self._callbacks)
 
+    @property
+    def hop(self) -> object:
+        """See `RpcError.hop`. Not for users."""
+        error = self._call_state.error if self._call_state.outcome.done() else None
+        return None if error is None else error.hop
+
     def is_active(self) -> bool:
         """Return True until the call is done."""
         return not self.done()

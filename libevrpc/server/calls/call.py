@@ -323,6 +323,7 @@ class ServerCall(CallCore):
         was_postponed: it has waited for its own caller to read, which is no load of the server.
         expired_at_caller: its caller has reported that its deadline has passed.
         missed_deadline: it has ended because of its deadline.
+        abandoned_s: when it was cancelled, if it has no deadline of its caller's; see `due_s`.
         offered_s, offer_pause_s: see `Moves`.
         hop: the handler's own call whose error it has failed with, or that it was waiting for
             shortly before its deadline.
@@ -341,6 +342,7 @@ class ServerCall(CallCore):
     was_postponed = False
     expired_at_caller = False
     missed_deadline = False
+    abandoned_s = inf
     offered_s = 0.0
     offer_pause_s = 0.0
     token_name = ""
@@ -383,6 +385,11 @@ class ServerCall(CallCore):
     def ended(self) -> bool:
         """True once it has its outcome. Thread-safe."""
         return self.number not in self.owner.in_flight
+
+    @property
+    def due_s(self) -> float:
+        """When its handler should have returned: by the deadline, or else when its caller left."""
+        return min(self.deadline_s, self.abandoned_s)
 
     def ticket(self) -> Ticket[Any]:
         """Return its place in a queue. Overload drops only a call that its client could repeat."""

@@ -88,7 +88,7 @@ def _cause_of(call: ServerCall, error: RpcError, stages_s: Stages) -> Cause | No
     """Return why a call has failed, unless its own handler is why."""
     if not call.started_s or (call.missed_deadline and stages_s.queue_s > stages_s.run_s):
         return Cause.OVERLOAD
-    if (hop := call.hop) is None:
+    if (hop := call.hop) is None or not hop.is_trouble:
         return None
     if call.missed_deadline:
         return Cause.NESTED if hop.had_time(call.arrived_s, call.deadline_s) else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 
-from libevrpc.call.nested import Hop, is_refusal
+from libevrpc.call.nested import Hop, is_refusal, is_unexpected_refusal
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
 from libevrpc.errors import DECLARED_FIELD, RpcError, StatusCode
@@ -19,9 +19,16 @@ _LOG_EVERY_S = 10.0
 
 
 def hop_of(exc: BaseException) -> Hop | None:
-    """Return the call that has failed with an exception, or with the cause of that."""
-    hops = (each.hop for each in (exc, exc.__cause__) if isinstance(each, RpcError))
-    return next(filter(None, hops), None)
+    """Return the call that has failed with an exception, its cause, or a member of its group.
+
+    The errors of `libevrpc.grpc` have a `hop` too.
+    """
+    for each in (exc, exc.__cause__):
+        with contextlib.suppress(Exception):  # the attributes of an exception may raise anything
+            if isinstance(hop := getattr(each, "hop", None), Hop):
+                return hop
+    members = exc.exceptions if isinstance(exc, BaseExceptionGroup) else ()
+    return next(filter(None, map(hop_of, members)), None)
 
 
 class Escapes:
@@ -40,8 +47,7 @@ class Escapes:
         self._log(entry, error, hop)
         if not is_refusal(error):
             return error
-        if error.code is StatusCode.INVALID_ARGUMENT:
-            # A handler that catches this status has had its input checked, so it counts only now.
+        if not is_unexpected_refusal(error):  # It counts only now that it is not caught.
             entry.dependencies[hop.service].add_failure(hop, error.code, is_refused=True)
         if not self._hides_refusals:
             return error

@@ -176,6 +176,17 @@ class CallHost:
         call_log.on_request(peer, request_bytes, request.log_id, request.timeout_ms)
         return call_log
 
+    def note_interruption(self, call: ServerCall) -> None:
+        """Take the end of a call for its deadline if its caller has sent none, as over HTTP.
+
+        A stream has none by design, and its handler may learn of the end only at its next message.
+        """
+        has_deadline = 0.0 < call.request.timeout_ms / 1000.0 < self.limits.timeout_max_s
+        if call.started_s and not (has_deadline or any(call.entry.streams)):
+            call.abandoned_s = monotonic_s()
+            if not self.is_watched:
+                self.begin_watch()
+
     def wake_stop(self) -> None:
         """Let a stopping loop check its work, unless more is left than the call that stops it."""
         if len(self.unfinished) <= 1:
@@ -508,6 +519,8 @@ class CallTable(TableCore):
         try:
             outcome = call.within_limit(outcome)
             count_end(self.host.history, call, outcome)
+            if isinstance(outcome, Interruption):
+                self.host.note_interruption(call)
             if (limiter := call.entry.deadline_limiter) is not None:
                 self.host.policy.watch(limiter, call, not isinstance(outcome, RpcError))
             if not call.started_s:

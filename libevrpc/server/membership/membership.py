@@ -16,6 +16,7 @@ from libevrpc.server.membership.readiness import NOT_REGISTERED, Readiness, Read
 from libevrpc.server.membership.registration import NewDigests, Registration, Standing
 from libevrpc.server.membership.steering import Overrides, SteeredServer, Steering, wait_until_idle
 from libevrpc.server.monitoring.totals import Totals
+from libevrpc.server.monitoring.watch import StuckWatch
 from libevrpc.server.ports import Ports, Sockets, bound_addresses, bound_host
 from libevrpc.server.services.offers import Offer
 from libevrpc.server.state import PublicServer, ServerState
@@ -23,9 +24,6 @@ from libevrpc.server.state import PublicServer, ServerState
 
 class Membership:
     """Combines the services, readiness and steering of a server, and announces them. Thread-safe.
-
-    Args:
-        why_stuck: see `StuckWatch`.
 
     Attributes:
         steering: carries out the commands of operators.
@@ -40,7 +38,7 @@ class Membership:
         state: ServerState,
         ports: Ports,
         ready_check: ReadyCheck | None,
-        why_stuck: Callable[[], str],
+        watch: StuckWatch,
     ) -> None:
         # The settings cannot check this: `serve` loads them before the program adds a registry.
         if server.settings.ready_needs_registry and not server.settings.registry.strip():
@@ -52,7 +50,7 @@ class Membership:
         self._server = server
         self._state = state
         self._ports = ports
-        self._why_stuck = why_stuck
+        self._watch = watch
         self._offers: Mapping[str, Offer] = {}
         self._removed: set[str] = set()
         # Children get only the values that `announce` has changed: a spawned one reads its own.
@@ -137,7 +135,7 @@ class Membership:
         """Return how the server offers its services at present."""
         overrides = self.steering.overrides
         settings = overrides.over(self._server.settings)
-        is_ready = self._readiness.ready and not self._why_stuck()
+        is_ready = self._readiness.ready and not self._watch.failure
         return Standing(settings, overrides.drained, is_ready, self.awaits_registry)
 
     def why_not_ready(self) -> str:
@@ -152,7 +150,7 @@ class Membership:
             return "drained"
         if not self._readiness.ready:
             return "not ready"
-        return self._why_stuck()
+        return self._watch.why_stuck()
 
     def _services_in_use(self) -> list[str]:
         """Return the services for which clients choose this server at present."""

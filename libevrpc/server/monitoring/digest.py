@@ -18,6 +18,7 @@ from libevrpc.cluster.findings import (
     ADDRESSES_MAX,
     DIGEST_BYTES_MAX,
     FAILURES_MIN,
+    USUAL_CALLS_MIN,
     Kind,
     is_failing,
 )
@@ -35,9 +36,12 @@ _ROWS_MAX = 32
 _NAME_CHARS_MAX = 255
 _SPEED_CALLS_MIN = 3
 """Clients avoid a slow server, so few calls show that it is."""
-_EARLIER_CALLS_MIN = 20
+_MEDIAN_CALLS_MIN = 8
+"""Of fewer calls, half can be slow by chance, so three quarters must be."""
+_LATE = Kind.SLOW, Kind.OVERLOADED
 _SLOW_S = 0.1
 """No quicker method counts as slow, however quick it has been."""
+_FIRST_SLOW_BUCKET = BUCKETS_S.index(_SLOW_S) + 1
 
 Pair = tuple[str, str]
 """A service and its method, or a service and one that it calls."""
@@ -130,9 +134,12 @@ class Digester:
         if counts.at_s - steps[-1].at_s >= STEP_S:
             steps.append(counts)
         findings = self._streaks(counts, minute) | _own_findings(lately) | _own_findings(minute)
-        if stuck.total:  # it explains the others
-            findings = {(Kind.STUCK, ""): _stuck_finding(stuck)}
-        findings |= _nested_findings(lately) | _nested_findings(minute)
+        if stuck.total:  # It explains the calls that wait or are late.
+            others = {key: each for key, each in findings.items() if each.kind not in _LATE}
+            findings = {(Kind.STUCK, ""): _stuck_finding(stuck), **others}
+        nested = _nested_findings(lately) | _nested_findings(minute)
+        explained = {each.service for each in nested.values()}
+        findings |= nested | _unexplained(lately, explained) | _unexplained(minute, explained)
         faults = Counter[str]()
         for errors, count in minute.errors.items():
             faults[errors.service] += count * (errors.cause != Cause.TOKEN)
@@ -239,6 +246,7 @@ def _nested_findings(span: Counts) -> dict[tuple[object, ...], Finding]:
             verb = "were refused" if is_refusal else "failed"
             count = _how_many(group.total(), calls, span)
             where = f", in {_text(usual.deeper)}" * is_deeper
+            where += "" if is_deeper or usual.address else ", before they reached a server"
             findings[service, target, is_deeper, is_refusal] = Finding(
                 kind=Kind.REFUSED if is_refusal else Kind.DEPENDENCY,
                 service=service,
@@ -249,6 +257,31 @@ def _nested_findings(span: Counts) -> dict[tuple[object, ...], Finding]:
                 deeper=_text(usual.deeper),
             )
     return findings
+
+
+def _unexplained(span: Counts, explained: set[str]) -> dict[tuple[object, ...], Finding]:
+    """Return the services whose calls fail in nested ones, although no dependency stands out.
+
+    One failure among a handler's many calls is enough for that. Streams are left out, since each
+    restart of a dependency ends some.
+    """
+    failures = Counter[str]()
+    for (service, method, cause), count in span.errors.items():
+        if (
+            cause == Cause.NESTED
+            and service not in explained
+            and (service, method) in span.durations
+        ):
+            failures[service] += count
+    return {
+        (Kind.NESTED, service): Finding(
+            kind=Kind.NESTED,
+            service=service,
+            text=f"{_how_many(count, span.ended[service], span)} failed; see their origins.",
+        )
+        for service, count in failures.items()
+        if is_failing(count, span.ended[service])
+    }
 
 
 def _failing_addresses(failures: Counter[Failure]) -> list[str]:
@@ -268,22 +301,28 @@ def _dependencies(span: Counts) -> Iterator[DependencyFigures]:
 
 
 def _speeds(minute: Counts, now: Counts, starts: Sequence[Counts]) -> Iterator[MethodSpeed]:
-    """Yield the speed of each method, from the latest of `starts` that gives enough calls."""
+    """Yield the speed of each method, since that one of `starts` after which it is slowest."""
     for name, recent in minute.durations.items():
-        for start in reversed(starts if sum(recent) >= _SPEED_CALLS_MIN else ()):
-            earlier = start.durations.get(name, ())
-            counts = _increases(earlier, now.durations[name])
-            if sum(counts) >= _SPEED_CALLS_MIN:
-                has_past = sum(earlier) >= _EARLIER_CALLS_MIN
-                yield MethodSpeed(
-                    service=name[0],
-                    method=name[1],
-                    calls=sum(counts),
-                    most_above_s=_bounds_s(counts, 0.25)[0],
-                    most_below_s=_bounds_s(counts, 0.9)[1],
-                    earlier_below_s=_bounds_s(earlier, 0.9)[1] if has_past else 0.0,
-                )
-                break
+        has_slow_calls = any(recent[_FIRST_SLOW_BUCKET:])
+        speeds = [
+            _speed_since(name, start.durations.get(name, ()), now.durations[name])
+            for start in (starts if has_slow_calls else starts[:1])
+        ]
+        if known := [each for each in speeds if each.calls >= _SPEED_CALLS_MIN]:
+            yield max(known, key=lambda each: (each.most_above_s, each.earlier_below_s > 0.0))
+
+
+def _speed_since(name: Pair, earlier: Sequence[int], now: list[int]) -> MethodSpeed:
+    counts = _increases(earlier, now)
+    calls = sum(counts)
+    return MethodSpeed(
+        service=name[0],
+        method=name[1],
+        calls=calls,
+        most_above_s=_bounds_s(counts, 0.5 if calls >= _MEDIAN_CALLS_MIN else 0.25)[0],
+        most_below_s=_bounds_s(counts, 0.9)[1],
+        earlier_below_s=_bounds_s(earlier, 0.9)[1] if sum(earlier) >= USUAL_CALLS_MIN else 0.0,
+    )
 
 
 def _increases(old: Sequence[int], new: list[int]) -> list[int]:

@@ -29,7 +29,7 @@ _RUNNING = (
     "STUCK: the handler has long outlived its deadline, or the asyncio loop is blocked. A stack"
     " begins with the line that runs or waits now."
 )
-_FAILED = "The origin is the nested call in which the failure began."
+_FAILED = "The origin is the nested call in which the failure began. The log has the tracebacks."
 
 
 class Whole(NamedTuple):
@@ -174,7 +174,7 @@ class Monitor:
             rows.sort(key=lambda row: row.state != "STUCK")
             note += " This table has all processes that answer."
         if not self._shows_error_texts:
-            note += " Like the texts of errors, stacks are only in this server's log."
+            note += " Like the texts of errors, stacks are hidden here. The log has the stuck ones."
         shown = [(*row[:-1], Lines(row.stack if self._shows_error_texts else ())) for row in rows]
         return Table("running_calls", " ".join(RunningCall._fields), shown, note, alarms=["STUCK"])
 

@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import dropwhile
+from threading import get_ident
 from types import FrameType
 
 FRAMES_MAX = 30
@@ -19,8 +20,10 @@ Stack = tuple[str, ...]
 
 
 def thread_frames() -> Mapping[int, FrameType]:
-    """Return the innermost frame of each thread, by its id."""
-    return sys._current_frames()  # noqa: SLF001 - it is documented
+    """Return the innermost frame of each other thread, by its id."""
+    frames = sys._current_frames()  # noqa: SLF001 - it is documented
+    del frames[get_ident()]  # a cycle with the caller would keep the locals of all handlers alive
+    return frames
 
 
 def thread_stack(innermost: FrameType | None) -> Stack:

@@ -88,7 +88,8 @@ class StuckWatch:
 
     Attributes:
         stuck: replaced by each check.
-        on_change: called on the dispatch thread when `why_stuck` has changed.
+        failure: why the process cannot serve, by `stuck_s`; empty if it can.
+        on_change: called on the dispatch thread when `failure` has changed.
     """
 
     def __init__(
@@ -106,7 +107,7 @@ class StuckWatch:
         self._begun_s = -inf
         self._ping: _Ping | None = None
         self._calls: set[ServerCall] = set()  # the stuck ones
-        self._failure = ""
+        self.failure = ""
         self._lines = KeyedThrottle(_LOG_EVERY_S)
 
     def start(self, loop: EventLoop, hosts: Sequence[CallHost]) -> None:
@@ -124,11 +125,11 @@ class StuckWatch:
             self._loop.post(self._begin)
 
     def why_stuck(self) -> str:
-        """Return why the process cannot serve, by `stuck_s`; empty if it can."""
+        """Return `failure` for a probe."""
         # A task of the program can block the asyncio loop while no call comes.
         if self._settings.stuck_s and self._runner() and not self._hosts[0].is_watched:
             self.begin()
-        return self._failure
+        return self.failure
 
     def look(self) -> Stuck:
         """Return `stuck` for a report or a page. An open stream may block the loop at any time."""
@@ -179,7 +180,7 @@ class StuckWatch:
         calls = [call for host in self._hosts for call in host.unfinished.copy()]
         calls = [call for call in calls if not call.returned_s]
         blocked_s = self._check_loop(now_s)
-        late = [call for call in calls if call.deadline_s + self._after_s <= now_s]
+        late = [call for call in calls if call.due_s + self._after_s <= now_s]
         # A task on a blocked loop cannot even be cancelled, which is no fault of its handler.
         stuck = [
             call
@@ -210,7 +211,7 @@ class StuckWatch:
         """Return when to check again if no new call comes."""
         if self._ping is not None:
             return now_s + _ANSWER_S
-        instants_s = (call.deadline_s + self._after_s for call in calls)
+        instants_s = (call.due_s + self._after_s for call in calls)
         next_s = min((each for each in instants_s if each > now_s), default=inf)
         return now_s + _CHECK_S if has_stuck else max(next_s, now_s + _CHECK_S)
 
@@ -221,9 +222,9 @@ class StuckWatch:
         self._calls = set(calls)
         self.stuck = Stuck(blocked_s=blocked_s)
         if calls:
-            first = min(calls, key=lambda call: call.deadline_s)
+            first = min(calls, key=lambda call: call.due_s)
             names = first.entry.service, first.entry.method
-            self.stuck = Stuck(len(calls), *names, now_s - first.deadline_s, blocked_s)
+            self.stuck = Stuck(len(calls), *names, now_s - first.due_s, blocked_s)
         if new:
             self._log_handlers(new[:_READ_MAX], now_s)
         if blocked_s and not was_blocked and (runner := self._runner()):
@@ -231,8 +232,8 @@ class StuckWatch:
             if self._lines.due(stack, now_s):
                 log.warning("asyncio loop is blocked s=%.0f stack: %s", blocked_s, _line(stack))
         failure = self._failure_of(calls, blocked_s, now_s)
-        if failure != self._failure:
-            self._failure = failure
+        if failure != self.failure:
+            self.failure = failure
             log.warning(f"probes fail: {failure}" if failure else "no longer stuck: probes pass")
             self.on_change(failure)
 
@@ -255,7 +256,7 @@ class StuckWatch:
         workers = {
             call.thread  # the calls of a batch share their worker
             for call in calls
-            if call.deadline_s + stuck_s <= now_s
+            if call.due_s + stuck_s <= now_s
             and not (call.entry.is_async or runs_inline(call.entry, call.request))
         }
         if len(workers) >= self._settings.workers:

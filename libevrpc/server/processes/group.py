@@ -375,7 +375,9 @@ class ProcessGroup:
                 case "gather_running", number:
                     self._pages.run(partial(self._gather_running, child, number))
                 case "too_large", text if not child.is_leaving:
-                    log.warning("replacing process %d pid=%d: %s", child.number, child.pid, text)
+                    log.warning(
+                        "process %d pid=%d will be replaced: %s", child.number, child.pid, text
+                    )
                     self._restart.add(child.number, child.pid)
                 case "figures", number, fields:
                     child.reported = max(child.reported, number)
