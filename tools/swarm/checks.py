@@ -20,13 +20,14 @@ STOPPING = 2003
 REFUSALS = (1011, STOPPING, 2004)
 """The error numbers which promise that the handler has not run."""
 ALARMING = re.compile(r"ERROR|CRITICAL|Traceback|Fatal Python error|Warning:|the stop cuts off")
+ESCAPED = re.compile(r"(?m)^.*handler failed in its own call.*(?:\n(?!\d{4}-\d\d-).*)*")
+"""The entry, with its traceback, of a nested call's error that the swarm's handlers pass on."""
 
 
 def check_log(name: str, text: str) -> list[Violation]:
     """Return a violation for each line of a log that shows an error or abandoned work."""
-    return [
-        Violation("log", f"{name}: {line}") for line in text.splitlines() if ALARMING.search(line)
-    ]
+    lines = ESCAPED.sub("", text).splitlines()
+    return [Violation("log", f"{name}: {line}") for line in lines if ALARMING.search(line)]
 
 
 def check_history(setup: Setup, events: Sequence[Event]) -> list[Violation]:

@@ -9,6 +9,7 @@ import pytest
 from launch.process import HOST, Process, free_ports
 
 from libevrpc import EvrpcError, RpcClient, RpcServer, lifespan
+from libevrpc.server.server import parts_of
 from unit_test.support.pages import get, report, samples
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -66,6 +67,36 @@ def test_run_raises_after_the_lifespan_has_ended(during_start):
         server.add_object(Later())
         with pytest.raises(EvrpcError, match=r"the lifespan Feed\.follow has ended"):
             run(server)
+
+
+def test_a_child_is_replaced_in_place_of_a_stop(rpc_serve):
+    served = rpc_serve(Feed(), edition="0.4")
+    reasons = []
+    parts_of(served.server).state.replace_child = reasons.append
+    served.client.call("Feed.lose")
+    wait_until(lambda: reasons == ["the lifespan Feed.follow has ended"])
+    assert not served.server.stopping
+
+
+def test_a_lifespan_that_ends_during_a_drain_is_no_failure(rpc_serve, caplog):
+    class Late(Feed):
+        async def lose(self):
+            stopper.start()
+            while not served.server.stopping:
+                await asyncio.sleep(0.01)
+            return await super().lose()
+
+    served = rpc_serve(Late(), edition="0.4", drain_s=WAIT_S)
+    stopper = threading.Thread(target=served.server.stop)
+    served.client.call("Late.lose")
+    stopper.join()
+    assert "lifespan has ended" in caplog.text
+    assert not parts_of(served.server).state.failure
+
+
+def test_a_limit_on_memory_needs_several_processes(rpc_serve, caplog):
+    rpc_serve(Feed(), process_memory_bytes_max=2**30)
+    assert "process_memory_bytes_max has no effect" in caplog.text
 
 
 PROGRAM = """

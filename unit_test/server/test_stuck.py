@@ -195,6 +195,8 @@ def test_a_blocked_loop_is_logged_once_and_its_other_tasks_are_not_blamed(world,
 
 def test_probes_fail_while_all_workers_are_stuck(world, shop):
     served = shop(stuck_s=10, workers=2)
+    replacements = []
+    parts_of(served.server).state.replace_child = replacements.append
     served.client.future("Shop.lock", timeout_s=1)
     world.advance(30)
     assert probes(served) == (200, 200)
@@ -206,6 +208,7 @@ def test_probes_fail_while_all_workers_are_stuck(world, shop):
     served.free.set()
     world.advance(1.1)
     assert (probes(served), page(served, "/status")["state"]) == ((200, 200), "SERVING")
+    assert replacements == ["all 2 workers are stuck (stuck_s = 10)"]
 
 
 def test_the_calls_of_a_batch_hold_only_one_worker(world, shop):

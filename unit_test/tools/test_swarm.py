@@ -166,6 +166,9 @@ def test_errors_and_abandoned_work_in_a_log_are_reported() -> None:
     lines = ["WARNING a slow call", "ERROR a handler failed", "WARNING the stop cuts off calls"]
     found = check_log("server.log", "\n".join(lines))
     assert [each.text for each in found] == [f"server.log: {line}" for line in lines[1:]]
+    passed_on = "2027-01-01 ERROR handler failed in its own call\nTraceback\n  File\n"
+    [other] = check_log("server.log", f"{passed_on}2027-01-01 ERROR other\n")
+    assert other.text.endswith("other")
 
 
 # -- seeds ------------------------------------------------------------------------------

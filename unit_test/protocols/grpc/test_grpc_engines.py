@@ -34,7 +34,7 @@ from libevrpc.protocols.grpc.messages import PREFIX
 from libevrpc.protocols.grpc.server import GrpcServer
 from libevrpc.protocols.http.call_mapping import compression_of
 from libevrpc.protocols.http2.connection import WINDOW_BYTES
-from libevrpc.protocols.http2.frames import DATA, HEADERS
+from libevrpc.protocols.http2.frames import AWAITING, DATA, HEADERS, SETTINGS, frame
 from libevrpc.protocols.http2.sending import SHORT_BYTES
 from libevrpc.protocols.metadata import fields_of, pairs_of
 from unit_test.support.contexts import context_of
@@ -349,3 +349,11 @@ def test_metadata_of_grpcio_passes_unchanged():
     sent = headers.write_metadata(copy.deepcopy(fields_of(given)))
     expected = (("a", "1"), ("a", "2,3"), ("k-bin", b"\xff"), ("k-bin", b""))
     assert pairs_of(headers.read_metadata(sent)) == expected
+
+
+def test_a_notice_for_a_call_that_has_ended_is_ignored():
+    client = GrpcClient(MessageLimits(), ("http", "host"), bytes, float)
+    client.receive(frame(SETTINGS, 0, 0))
+    client.take_events()
+    client.receive(frame(AWAITING, 0, 1, b"shop.Stock.count"))
+    assert (client.take_events(), client.is_broken) == ([], False)

@@ -14,6 +14,7 @@ from libevrpc.protocols.engine import IDLE, STOPPING, RequestExtras
 from libevrpc.protocols.events import (
     BOTH_STREAMS,
     UNARY,
+    Awaiting,
     GoAway,
     Headers,
     Hello,
@@ -477,3 +478,13 @@ def test_a_server_keeps_a_bounded_number_of_unconfirmed_streams():
         pair.server.close_stream(stream_id, None, True)
         sent_by(pair.server)
     assert pair.server.stream_counts() == (0, CLOSING_MAX)
+
+
+def test_only_a_client_with_the_extensions_is_told_of_an_awaited_call():
+    pair = Pair()
+    request = pair.request()
+    pair.server.report_awaiting(request, "shop.Stock.count")
+    assert pair.to_client()[-1] == Awaiting(1, "shop.Stock.count")
+    plain = Pair(greeted=False).server
+    plain.report_awaiting(request, "shop.Stock.count")
+    assert sent_by(plain) == b""
