@@ -101,6 +101,8 @@ FEATURES = {
     "interceptor": Rung("on each side one interceptor that only yields", "interceptor"),
     "async": Rung("async def handler, aio client", "async", "grpcio-aio"),
     "tls": Rung("TLS", "tls"),
+    # This handler can take about `FAST_HANDLER_S`, and the server's time doubles above that limit.
+    # So compare two versions by instructions.
     "nested": Rung("the handler calls a further server, whose cost is left out", "nested"),
     "nested-async": Rung("the same, async", "nested async", "grpcio-aio"),
     "production-one": Rung(f"{ALL}; one address", ALL, "grpcio-production"),

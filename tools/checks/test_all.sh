@@ -10,17 +10,19 @@ shift
 
 # Prints at its end, so that the outputs do not mix.
 run() {
-  local folder status=0 oldest_only=() marks='live or virtual or sim or slow'
+  local folder status=0 niceness=0 oldest_only=() marks='live or virtual or sim or slow'
   # These compute for long and use only the plain language, so the oldest Python and `make test` suffice.
   if "$1" -c 'import sys; sys.exit(sys.version_info < (3, 12))'; then
-    oldest_only=(--ignore=unit_test/{balancing,center/core,tools})
+    oldest_only=(--ignore=unit_test/{balancing,center,cluster,protocols,tools}
+      --ignore=unit_test/encoding/{gob,test_typed_plans.py,test_typed_rounding.py,test_values.py})
     marks+=' or hypothesis'
+    niceness=3  # or the oldest Python, which has the most to do, would end long after the others
   fi
   folder=$(mktemp -d)  # runs that share pytest's own folder can fail while they clean it
   # The ignored tests would take a quarter of the time, and judge only weights and the source text.
   # `make test-plane` runs the virtual tests on the oldest Python.
   # Rewriting all assertions for each Python is slow. Pass --assert=rewrite to see a failure's values.
-  "$1" -m pytest -q --assert=plain --basetemp "$folder/tests" -m "not ($marks)" "${@:2}" \
+  nice -n "$niceness" "$1" -m pytest -q --assert=plain --basetemp "$folder/tests" -m "not ($marks)" "${@:2}" \
     --ignore unit_test/center/traffic --ignore unit_test/test_tidy.py "${oldest_only[@]}" \
     >"$folder/log" 2>&1 || status=$?
   "$1" --version | cat - "$folder/log"

@@ -46,7 +46,7 @@ disable_units_of() {
 
 from_conda_forge() {
   command -v micromamba >/dev/null &&
-    timeout 180 micromamba create -q -y -p "$1" --override-channels -c conda-forge "${@:2}"
+    timeout 300 micromamba create -q -y -p "$1" --override-channels -c conda-forge "${@:2}"
 }
 
 # Debian has no Consul. Its tests are skipped without it, so a failure here ends nothing.
@@ -92,10 +92,9 @@ for package in "${packages[@]}"; do
   missing+=("$package")
 done
 if [ "${1-}" = --missing ]; then echo "${missing[@]}"; exit; fi
-install_consul
-install_kubernetes
-install_python 3.14
-install_python 3.15
+# These share nothing with Debian's packages, whose installation leaves a core free.
+{ install_consul; install_kubernetes; install_python 3.14; install_python 3.15; } &
+trap wait EXIT
 if [ ${#missing[@]} = 0 ]; then install_xds; echo "installed already: ${packages[*]}"; exit; fi
 command -v apt-get >/dev/null || fail "no apt-get here: install these yourself: ${missing[*]}"
 [ "$(id -u)" = 0 ] || fail "only root can install ${missing[*]}: run sudo make services"
@@ -103,7 +102,7 @@ command -v apt-get >/dev/null || fail "no apt-get here: install these yourself: 
 # Debian starts what it installs, unless this program exits with 101.
 policy=/usr/sbin/policy-rc.d
 if [ ! -e "$policy" ]; then
-  trap 'rm -f "$policy"' EXIT
+  trap 'rm -f "$policy"; wait' EXIT
   printf '#!/bin/sh\nexit 101\n' > "$policy"
   chmod 755 "$policy"
 elif "$policy" etcd start >/dev/null 2>&1; then
