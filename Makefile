@@ -125,7 +125,7 @@ test test-full: $(VENV)/.dataclasses $(VENV)/.collected
 test-plane: $(STAMP)
 	@tools/checks/test_plane.sh $(ARGS)
 
-# Not in parallel: their time limits hold only on an otherwise idle machine.
+# Not in parallel: they have time limits, so they must not compete with each other for the cores.
 test-faults: $(STAMP)
 	@$(BIN)/python -m pytest unit_test/faults $(ARGS)
 
