@@ -16,7 +16,8 @@ run() {
     oldest_only=(--ignore=unit_test/{balancing,center,cluster,protocols,tools}
       --ignore=unit_test/encoding/{gob,test_typed_plans.py,test_typed_rounding.py,test_values.py})
     marks+=' or hypothesis'
-    niceness=3  # or the oldest Python, which has the most to do, would end long after the others
+    # The oldest Python has the most to do. At equal priority, it would end long after the others.
+    niceness=3
   fi
   folder=$(mktemp -d)  # runs that share pytest's own folder can fail while they clean it
   # The ignored tests would take a quarter of the time, and judge only weights and the source text.

@@ -92,7 +92,7 @@ for package in "${packages[@]}"; do
   missing+=("$package")
 done
 if [ "${1-}" = --missing ]; then echo "${missing[@]}"; exit; fi
-# These share nothing with Debian's packages, whose installation leaves a core free.
+# These installs run beside apt, which uses only one core and none of their files.
 { install_consul; install_kubernetes; install_python 3.14; install_python 3.15; } &
 trap wait EXIT
 if [ ${#missing[@]} = 0 ]; then install_xds; echo "installed already: ${packages[*]}"; exit; fi
