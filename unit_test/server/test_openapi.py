@@ -5,8 +5,10 @@ import math
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, make_dataclass
+from typing import Annotated, Literal
 
 import jsonschema
+import msgspec
 import numpy as np
 import pydantic
 import pytest
@@ -135,6 +137,65 @@ def test_it_has_docstrings_fields_and_exceptions():
         strict=True,
     ):
         jsonschema.validate(body, schema_in(document, operation["requestBody"]))
+
+
+@dataclass
+class Wrapping:
+    note: str | None = None
+    count: int = 3
+
+
+class Parcel(msgspec.Struct):
+    wrapping: Wrapping
+    note: str | None = None
+    count: Annotated[int, msgspec.Meta(description="How many.")] = 3
+    default: str = "ä"
+
+
+class Cat(pydantic.BaseModel):
+    kind: Literal["cat", "kitten"] = "cat"
+    note: str | None = None
+    count: int = 3
+    friend: "Cat | None" = None
+
+
+class Dog(pydantic.BaseModel):
+    kind: Literal["dog"] = "dog"
+    version: Literal[2] = 2
+
+
+class Home(pydantic.BaseModel):
+    pet: Cat | Dog = pydantic.Field(discriminator="kind")
+
+
+@dataclass
+class Bill:
+    note: str | None = None
+    count: int = 3
+
+
+def test_a_field_that_callers_may_omit_has_no_default():
+    """With that keyword, openapi-typescript would make it required."""
+
+    @libevrpc.service
+    class Post:
+        def send(
+            self, parcel: Parcel, home: Home, note: str | None = None, count: int = 3
+        ) -> Bill: ...
+
+    schemas = document_of(Post())["components"]["schemas"]
+    defaults = {
+        (name.removeprefix("pydantic."), key): each["default"]
+        for name, schema in schemas.items()
+        for key, each in schema.get("properties", {}).items()
+        if "default" in each
+    }
+    tags = {("Cat", "kind"): "cat", ("Dog", "kind"): "dog", ("Dog", "version"): 2}
+    assert defaults == {**tags, ("Bill", "count"): 3}
+    parcel = schemas["Parcel"]
+    assert parcel["required"] == ["wrapping"]
+    assert parcel["properties"]["count"]["description"] == "How many.\n\nDefault: `3`"
+    assert parcel["properties"]["default"]["description"] == 'Default: `"ä"`'
 
 
 def test_it_needs_the_token_and_names_it(tmp_path):

@@ -1,10 +1,12 @@
 """Rewrites valid JSON Schema that the generators of clients misread, without changing its meaning.
 
-The rules were found with openapi-python-client 0.29 and typescript-fetch of OpenAPI Generator 7.26.
+The rules were found with openapi-python-client 0.29, openapi-typescript 7 and typescript-fetch of
+OpenAPI Generator 7.26.
 """
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Iterator
 from itertools import combinations, starmap
@@ -46,6 +48,42 @@ def adapt_for_generators(schemas: list[JsonSchema], components: dict[str, JsonSc
     for name, each in components.items():
         if titles[each.get("title")] > 1:
             each["title"] = name
+
+
+def keep_fields_optional(requests: list[JsonSchema], components: dict[str, JsonSchema]) -> None:
+    """Remove the keyword `default` where callers may omit a field, in place.
+
+    openapi-typescript makes a field with that keyword required. That suits a result, and the tag
+    of a union's member, which a caller must send. A default of null is left out everywhere, as by
+    FastAPI. Other defaults move to the description.
+    """
+    every = list(schemas_within([*requests, *components.values()]))
+    marks = (each.get("discriminator") for each in every)
+    tags = [each.get("propertyName") for each in marks if isinstance(each, dict)]
+    sent = _ids_within(requests, components)
+    for schema in every:
+        for name, field in schema.get("properties", {}).items():
+            if not isinstance(field, dict) or "default" not in field:
+                continue
+            is_tag = name in tags or "const" in field or len(field.get("enum", ())) == 1
+            if field["default"] is None:
+                del field["default"]
+            elif id(schema) in sent and not is_tag:
+                default = json.dumps(field.pop("default"), ensure_ascii=False)
+                field["description"] = (
+                    f"{field.get('description', '')}\n\nDefault: `{default}`".strip()
+                )
+
+
+def _ids_within(schemas: list[JsonSchema], components: dict[str, JsonSchema]) -> set[int]:
+    """Return the ids of these schemas, and of all that they contain or refer to."""
+    found: set[int] = set()
+    left = list(schemas)
+    while left:
+        new = [each for each in schemas_within([left.pop()]) if id(each) not in found]
+        found.update(map(id, new))
+        left += [_resolved(each, components) for each in new if "$ref" in each]
+    return found
 
 
 def _members_of(schema: JsonSchema) -> list[JsonSchema]:

@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from libevrpc.call.contract import Contract, MethodContract
 from libevrpc.call.declared_errors import FIELDS_KEY, NAME_KEY
-from libevrpc.encoding.typed.client_generators import COMPONENTS
+from libevrpc.encoding.typed.client_generators import COMPONENTS, keep_fields_optional
 from libevrpc.encoding.typed.definitions import own_doc
 from libevrpc.encoding.typed.json_schemas import schemas_of
 from libevrpc.errors import StatusCode, errno_of
@@ -57,6 +57,7 @@ def openapi_page(offers: Iterable[Offer], needs_token: bool) -> HttpReply:
         error.codec.hint for each in services.values() for error in each.errors.by_class.values()
     ]
     schemas, components = schemas_of(inputs, outputs)
+    keep_fields_optional(schemas[: len(inputs)], components)
     schema_of = dict(zip(map(id, inputs + outputs), schemas, strict=True))
     document: dict[str, Any] = {
         "openapi": "3.1.0",
