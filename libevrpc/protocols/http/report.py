@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from base64 import b64encode
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
-from hashlib import sha256
 from html import escape
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl
 
 from libevrpc.observe.oneline import one_line
+from libevrpc.protocols.http.frame import PAGE_HEADERS, Frame
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 
 ROWS_MAX = 300
 """Of each table in HTML; the filter finds the others."""
 PADDED_MAX = 80
 """Widest column of text; a longer cell shifts only its own row."""
+STYLE = Path(__file__).with_suffix(".css")
+_LIVE = '<label><input type="checkbox" id="live" checked> Live</label>'
+_FRAME = Frame((STYLE,), STYLE.with_suffix(".js"), _LIVE, may_be_embedded=True)
 _CHART_ROWS = 20
 _MARKS = {
     **dict.fromkeys(("LEADING", "UP", "SERVING", "OK"), "good"),
@@ -47,6 +48,14 @@ class Bar:
 
     value: float
     largest: float
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """A cell with a value, which in HTML leads to `url`."""
+
+    value: Any
+    url: str
 
 
 class Lines(tuple[str, ...]):
@@ -108,14 +117,10 @@ def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpRep
         )
         for table in report.tables
     ]
-    headers = ("Cache-Control", "no-store"), ("X-Content-Type-Options", "nosniff")
     if "text/html" in accepted.lower():
         body = "".join(_section(table, rows, query) for table, rows in tables)
-        page, policy = _page(
-            report, request.head.path, menu, _form("filter", query, report.subject) + body
-        )
-        kind = ("Content-Type", "text/html; charset=utf-8"), ("Content-Security-Policy", policy)
-        return HttpReply(200, page.encode(errors="replace"), (*kind, *headers))
+        main = _main(report, _form("filter", query, report.subject) + body)
+        return _FRAME.reply(report.title, request.head.path[1:] or menu[0], menu, main)
     if "application/json" in accepted.lower():
         lists = {
             table.name: [
@@ -123,18 +128,18 @@ def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpRep
             ]
             for table, rows in tables
         }
-        return HttpReply.json(200, {**report.facts, **lists}, *headers)
+        return HttpReply.json(200, {**report.facts, **lists}, *PAGE_HEADERS)
     lines = [report.title, *(f"{name}: {_cell(value)}" for name, value in report.facts.items())]
     for table, rows in tables:
         cells = [table.columns.split(), *(list(map(_cell, row)) for row in rows)]
         widths = [min(PADDED_MAX, max(map(len, column))) for column in zip(*cells, strict=True)]
         lines += ["", f"[{table.name}] {one_line(table.note)}".rstrip()]
         lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
-    return HttpReply.text(200, "\n".join([*lines, ""]), *headers)
+    return HttpReply.text(200, "\n".join([*lines, ""]), *PAGE_HEADERS)
 
 
 def _plain(value: Any) -> Any:
-    return value.value if isinstance(value, Chart | Bar) else value
+    return value.value if isinstance(value, Chart | Bar | Link) else value
 
 
 def _cell(value: Any) -> str:
@@ -162,6 +167,8 @@ def _value(value: Any, links: Mapping[str, str]) -> str:
         return f'{text}<svg class="bar" aria-hidden="true"><rect width="{length:.1f}%"/></svg>'
     if isinstance(value, Lines) and value:
         return "".join(f"<div>{escape(one_line(each))}</div>" for each in value)
+    if isinstance(value, Link):
+        return f'<a href="{escape(value.url)}">{_value(value.value, {})}</a>'
     if text in links:
         return f'<a href="{escape(links[text])}">{escape(text)}</a>'
     if text in _MARKS:
@@ -214,30 +221,12 @@ def _section(table: Table, rows: Sequence[Sequence[Any]], query: Mapping[str, st
     )
 
 
-@cache
-def _asset(suffix: str) -> tuple[str, str]:
-    text = Path(__file__).with_suffix(suffix).read_text("utf-8")
-    return text, f"'sha256-{b64encode(sha256(text.encode()).digest()).decode()}'"
-
-
-def _page(report: Report, path: str, menu: Sequence[str], body: str) -> tuple[str, str]:
-    """Return the HTML, and the policy that allows only its own style and script."""
-    (style, style_hash), (script, script_hash) = _asset(".css"), _asset(".js")
-    current, title = path[1:] or menu[0], escape(report.title)
-    links = "".join(
-        f'<a href="{each}"{" aria-current=page" * (each == current)}>{each}</a>' for each in menu
-    )
+def _main(report: Report, body: str) -> str:
     facts = "".join(
         f'<div><dt>{_label(name)}<dd id="{name}">{_value(value, {})}</div>'
         for name, value in report.facts.items()
     )
     return (
-        f'<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">'
-        f'<title>{title}</title><link rel="icon" href="data:,"><style>{style}</style>'
-        f"<header><b>libevrpc</b><nav>{links}</nav>"
-        '<label><input type="checkbox" id="live" checked> Live</label></header>'
-        f'<p id="notice" role="status"></p><main><h1>{title}</h1><dl>{facts}</dl>{body}</main>'
-        f"<script>{script}</script></html>",
-        f"default-src 'none'; style-src {style_hash}; script-src {script_hash}; img-src data:;"
-        " connect-src 'self'; form-action 'self'; base-uri 'none'",
+        '<p id="notice" role="status"></p>'
+        f"<main><h1>{escape(report.title)}</h1><dl>{facts}</dl>{body}</main>"
     )
