@@ -398,6 +398,7 @@ class Runner:
             server.pages.remove(["/health"])
             server.pages.add("/health", self._health, public=True)
             server.pages.probes["/health/ready"] = self._health
+        server.pages.withhold("docs")  # A center's methods are for libevrpc alone.
         if server.settings.monitor_pages:
             paths = "/", "/cluster", "/service", "/targets"
             server.pages.monitors |= dict.fromkeys(paths, MonitorPage(self._page))

@@ -36,7 +36,7 @@ from libevrpc.cluster.usage import RecentCalls
 from libevrpc.net.addresses import UNIX_PREFIX
 from libevrpc.observe.metrics import Metric, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
-from libevrpc.protocols.http.report import Bar, Chart, Report, Table, render
+from libevrpc.protocols.http.report import Bar, Chart, Link, Report, Table, render
 
 __all__ = ["ClusterView"]
 
@@ -246,6 +246,7 @@ class ClusterView:
         )
 
     def _server_row(self, entry: ServerEntry) -> tuple[Any, ...]:
+        services, docs = tuple(services_of(entry)), _page_of(entry, "docs")
         return (
             entry.address,
             state_of(entry),
@@ -253,7 +254,7 @@ class ClusterView:
             entry.weight,
             tags_and_limit(entry.tags)[1] or None,
             entry.age_s,
-            tuple(services_of(entry)),
+            Link(services, docs) if docs else services,
             own_tags(entry.tags),
             _share_percent(entry),
         )
@@ -274,7 +275,7 @@ class ClusterView:
         return Table("departed", "age_s address state service", rows, _DEPARTED)
 
     def _links(self, servers: Iterable[ServerEntry]) -> dict[str, str]:
-        return {e.address: f"//{e.address}/status" for e in servers if "/" not in e.address}
+        return {each.address: url for each in servers if (url := _page_of(each, "status"))}
 
     def _centers(self) -> Table:
         status, rows = self._status, []
@@ -398,6 +399,11 @@ class ClusterView:
             own_tags(entry.tags),
             round(100.0 * faults / calls, 2) if calls and faults is not None else None,
         )
+
+
+def _page_of(entry: ServerEntry, name: str) -> str:
+    """Return the URL of a server's page; empty for the path of a Unix socket."""
+    return "" if "/" in entry.address else f"//{entry.address}/{name}"
 
 
 def _share_percent(entry: ServerEntry) -> float | None:

@@ -48,6 +48,7 @@ def test_the_page_agrees_with_the_cluster(rpc_serve, tmp_path):
         found = samples(address)
         assert found["center_state", "LEADING"] == found[("center_members_live",)] == 1
         assert get(address, "/health/ready") == (200, "leading")
+        assert get(address, "/docs")[0] == 404
         first.server.announce(tags="new")
         wait_until(lambda: first.address in get(address, "/?filter=new")[1])
         second.server.stop()

@@ -39,7 +39,7 @@ def changes(monkeypatch):
     return after
 
 
-def text_of(served, center=1, state=State.LEADING):
+def text_of(served, center=1, state=State.LEADING, accept=""):
     centers = tuple(CenterStatus(n, f"c{n}", State.FOLLOWING, 1, 0.0) for n in (2, 3))
     status = NodeStatus(
         center, state, 1, 1, 1, 1, (1, 1), 0, "c", True, centers, served.servers, ""
@@ -48,8 +48,8 @@ def text_of(served, center=1, state=State.LEADING):
     overview = Overview(lambda: snapshot, Figures(3.0), {}, {})
     view = ClusterView(status, snapshot, WaitingClients(lambda: snapshot), overview)
     report = view.report(history.History(print), "k")
-    request = SimpleNamespace(head=SimpleNamespace(query="", headers={}))
-    return render(request, report, []).body.decode()
+    head = SimpleNamespace(path="/cluster", query="", headers={"accept": accept})
+    return render(SimpleNamespace(head=head), report, []).body.decode()
 
 
 def test_a_slow_start_is_one_entry(changes):
@@ -73,6 +73,15 @@ def test_the_leader_shows_a_follower_that_is_connected_but_silent():
 def test_a_follower_says_that_it_estimates():
     assert "upper bounds" in text_of(map_of(1), 2, State.FOLLOWING)
     assert "upper bounds" not in text_of(map_of(1))
+
+
+def test_the_services_of_a_server_link_to_its_docs():
+    served = map_of(2)
+    local = replace(served.servers[1], address="unix:///run/s")
+    served = replace(served, servers=(served.servers[0], local))
+    page = text_of(served, accept="text/html")
+    assert page.count('/docs">') == page.count('<a href="//127.7.7.7:1/docs">S</a>') == 1
+    assert text_of(served, accept="application/json").count('"services":["S"]') == 2
 
 
 def test_weight_limit_and_a_suspected_owner():

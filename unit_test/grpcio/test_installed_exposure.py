@@ -39,6 +39,7 @@ LISTS = {"/openapi.json", "/debug/services", "/debug/tinyrpc", "/debug/geerpc"}
 JSON = {"json", "grpc+json"}
 PRPC_CALLS = {"prpc", "Processes", "Ping"}
 HTTP = {*PROBES, *LISTS, *JSON}
+DOCS = {"/docs"}
 ALL_WIRES = {*HTTP, *PRPC_CALLS, "Describe", "grpc+json", "mprpc", "tinyrpc"}
 
 
@@ -134,7 +135,7 @@ def answered(site):
     """Return all that the port answers beside the calls of gRPC."""
     address = site.address
     assert outcome(site.channel, method=METHOD) == b"\x08\x01"
-    found = {path for path in (*MONITORS, *PROBES, *LISTS) if over_http1(address, path)}
+    found = {path for path in (*MONITORS, *PROBES, *LISTS, *DOCS) if over_http1(address, path)}
     assert (b"in_flight" in over_http2(address, "/status")) == ("/status" in found)
     if over_http1(address, METHOD, b"{}"):
         found.add("json")
@@ -163,11 +164,11 @@ def test_a_port_of_edition_0_4_answers_only_grpc(start, aio, caplog):
 
 @pytest.mark.parametrize("edition", ["0.2", "0.3"])
 def test_a_port_of_an_older_edition_answers_everything(start, edition):
-    assert answered(start(edition)) == ALL_WIRES | MONITORS
+    assert answered(start(edition)) == ALL_WIRES | MONITORS | DOCS
 
 
 def test_a_server_that_is_not_installed_answers_everything_in_edition_0_4(start, caplog):
-    assert answered(start("0.4", libevrpc.grpc)) == ALL_WIRES | MONITORS
+    assert answered(start("0.4", libevrpc.grpc)) == ALL_WIRES | MONITORS | DOCS
     start("0.3", libevrpc.grpc)
     assert not warnings(caplog)
 
@@ -179,6 +180,7 @@ def test_a_server_that_is_not_installed_answers_everything_in_edition_0_4(start,
         ({"monitor_pages": "false"}, set()),
         ({"monitor_pages": "true"}, MONITORS),
         ({"wires": "http"}, HTTP),
+        ({"wires": "http", "monitor_pages": "true"}, HTTP | MONITORS | DOCS),
         ({"wires": "prpc"}, {*PRPC_CALLS, "Describe", "grpc+json"}),
         ({"wires": "mprpc"}, {"mprpc", "grpc+json"}),
         ({"wires": "all"}, ALL_WIRES),

@@ -113,7 +113,7 @@ class Host(RpcServer):
         if "prpc" not in self._asked.named:
             withhold_descriptions(services.methods)
         if "http" not in self._asked.named:
-            del self.parts.own_pages.pages.monitors["/openapi.json"]
+            self.parts.own_pages.pages.withhold("openapi.json", "docs")
 
     def part_factories(self) -> PartFactories:
         """Supply ports that are added one by one, and adapters with grpcio's limits."""

@@ -93,7 +93,7 @@ class Pages:
         self.upgrades: Mapping[str, Upgrade] = {}
         self.probes: dict[str, Page] = {}
         self.monitors: dict[str, MonitorPage] = {}
-        self.menu = ["status", "connections", "rpcz", "metrics"]
+        self.menu = ["status", "connections", "rpcz", "metrics", "docs"]
         self.metrics: list[Callable[[], Iterable[Any]]] = []
 
     def add(
@@ -132,6 +132,13 @@ class Pages:
         """Remove the pages at these paths."""
         gone = frozenset(paths)
         self.routes = {path: each for path, each in self.routes.items() if path not in gone}
+
+    def withhold(self, *names: str) -> None:
+        """Remove these built-in pages and their links, before the server starts. Not for users."""
+        self.monitors = {
+            path: page for path, page in self.monitors.items() if path[1:] not in names
+        }
+        self.menu = [name for name in self.menu if name not in names]
 
     def _check(self, path: str) -> None:
         if not path.startswith("/") or "?" in path:

@@ -60,6 +60,7 @@ class OwnPages:
         self.pages = pages = Pages()
         if settings.monitor_pages:
             pages.monitors = {f"/{name}": MonitorPage(self._page) for name in ("", *pages.menu)}
+            pages.monitors["/docs"] = MonitorPage(self._docs)
         pages.monitors["/openapi.json"] = MonitorPage(self._openapi)
 
     def figures(self) -> Figures:
@@ -87,6 +88,13 @@ class OwnPages:
         if child is None or request.port in child.ports:
             return monitor.page(request, self.pages)
         return monitor.page(request, self.pages, Whole(address, child.gather, child.gather_running))
+
+    def _docs(self, request: HttpRequest) -> HttpReply:
+        from libevrpc.server.monitoring.docs import docs_page
+
+        _, pool, _, _ = self._read()
+        entries = pool[0].calls.methods.by_name
+        return docs_page(self._offers().values(), entries, self.pages.menu, self._needs_token)
 
     def _openapi(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.openapi import openapi_page

@@ -46,6 +46,7 @@ class MethodEntry:
         inline: the handler runs on the pool thread.
         internal: it is of the internal service, whose requests are no calls.
         decode, encode, shape, admits_certificates: see `Callee`.
+        doc: the docstring of a protobuf method's handler, which `/docs` shows.
         handler: takes the arguments, and the controller if `takes_controller`.
         around: runs the handler within interceptors, streams or a task; see `chain.compose`.
         declared: returns the error for an exception that its service declares; see `sent_for`.
@@ -82,6 +83,7 @@ class MethodEntry:
         "declared_kinds",
         "decode",
         "dependencies",
+        "doc",
         "encode",
         "fast",
         "handler",
@@ -116,6 +118,7 @@ class MethodEntry:
         is_async: bool = False,
         streams: Streams = UNARY,
         batcher: Any = None,
+        doc: str = "",
     ) -> None:
         if inline and batcher is not None:
             raise UsageError(f"{service}.{method} is batched, so it cannot be inline")
@@ -132,6 +135,7 @@ class MethodEntry:
         self.declared: Callable[[BaseException], BaseException] | None = None
         self.declared_kinds: tuple[type, ...] = ()
         self.batcher = batcher
+        self.doc = doc
         self.callers: frozenset[str] | None = None
         self.limiter: Limiter | None = None
         self.deadline_limiter: DeadlineLimiter | None = None

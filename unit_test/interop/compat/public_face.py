@@ -81,7 +81,8 @@ INTERNAL = {
     "libevrpc.RpcError": "grpc_code over_grpc",
     "libevrpc.HttpReply": "sent_body sent_headers",
     "libevrpc.RpcServer": "after_fork",
-    "libevrpc.RpcServer.pages": "add_upgrade menu metrics monitors probes routes stopping upgrades",
+    "libevrpc.RpcServer.pages": "add_upgrade menu metrics monitors probes routes stopping upgrades"
+    " withhold",
     "libevrpc.ServerController": "code_is_set deferred run_cancel_hooks tell_cancelled"
     " aborted drop_cancel_hooks",
     "libevrpc.Stream": "accept after_fork end notify on_end on_event push streams",

@@ -1,0 +1,109 @@
+"""The page `/docs`: a server's methods, with a form that calls each.
+
+The page has the descriptions as JSON. docs.js shows them as text, and makes ordinary HTTP calls.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from google.protobuf.descriptor import ServiceDescriptor
+
+from libevrpc.encoding.proto_schema import ProtoSchema, files_of
+from libevrpc.protocols.http.frame import Frame
+from libevrpc.protocols.http.messages import HttpReply
+from libevrpc.protocols.http.report import STYLE
+from libevrpc.server.calls.internal import types_of
+from libevrpc.server.services.methods import MethodEntry
+from libevrpc.server.services.offers import ObjectOffer, Offer
+
+Entries = Mapping[tuple[str, str], MethodEntry]
+"""The methods that are served, by the names of service and method."""
+
+_HERE = Path(__file__)
+_FRAME = Frame((STYLE, _HERE.with_suffix(".css")), _HERE.with_suffix(".js"))
+_TAKES_STREAM = "A browser cannot call this method, because it takes a stream of requests."
+_TAKES_BYTES = "This page cannot call this method, because the server lacks its descriptor."
+
+
+class _Method(NamedTuple):
+    """A method as its service describes it; `types` are the definitions that it uses."""
+
+    entry: MethodEntry
+    signature: str
+    doc: str
+    example: Any
+    types: list[str]
+    refusal: str = ""
+
+
+def docs_page(
+    offers: Iterable[Offer], entries: Entries, menu: Sequence[str], needs_token: bool
+) -> HttpReply:
+    """Return the page of a server's services."""
+    offers = list(offers)
+    schema = ProtoSchema(files_of(e.file for e in offers if not isinstance(e, ObjectOffer)))
+    types: dict[str, int] = {}  # Methods refer to definitions by index, since they share many.
+    services = []
+    for offer in offers:
+        if isinstance(offer, ObjectOffer):
+            name, doc = offer.name, offer.description.doc
+            kind = "typed service" if offer.contract else "plain object"
+            methods = _object_methods(offer, entries)
+        else:
+            name, doc, kind = offer.full_name, "", "protobuf service"
+            methods = _protobuf_methods(offer, schema, entries)
+        shown = [_shown(each, types) for each in methods]
+        services.append({"name": name, "kind": kind, "doc": doc, "methods": shown})
+    described = {"services": services, "types": list(types), "needsToken": needs_token}
+    # Without "<", no text can end the element (HTML Standard, 4.12.1.3).
+    data = json.dumps(described, ensure_ascii=False).replace("<", "\\u003c")
+    body = (
+        "<main><h1>Methods</h1><noscript>This page needs JavaScript.</noscript></main>"
+        f'<script type="application/json" id="data">{data}</script>'
+    )
+    return _FRAME.reply("Methods", "docs", menu, body)
+
+
+def _object_methods(offer: ObjectOffer, entries: Entries) -> Iterator[_Method]:
+    for each in offer.description.methods:
+        if (entry := entries.get((offer.name, each.name))) is None:  # It is being added.
+            continue
+        if entry.shape is None:  # a handler of grpcio
+            yield _Method(entry, each.signature, "", None, [], _TAKES_BYTES)
+        elif offer.contract:
+            types = [offer.description.types[index].definition for index in each.types]
+            yield _Method(entry, each.signature, each.doc, json.loads(each.example), types)
+        else:
+            example = dict.fromkeys(name for name in entry.shape.names if name != "*")
+            yield _Method(entry, each.signature, "", example, [])
+
+
+def _protobuf_methods(
+    service: ServiceDescriptor, schema: ProtoSchema, entries: Entries
+) -> Iterator[_Method]:
+    for each in service.methods:
+        if (entry := entries.get((service.full_name, each.name))) is None:
+            continue
+        signature = "({}) -> {}".format(*types_of(each))
+        _, *types = map("\n".join, schema.blocks(each.full_name))  # The first is the method.
+        yield _Method(entry, signature, entry.doc, schema.example(each.input_type.full_name), types)
+
+
+def _shown(method: _Method, types: dict[str, int]) -> dict[str, Any]:
+    """Return a method as docs.js reads it, and add its definitions to `types`."""
+    entry = method.entry
+    return {
+        "name": entry.method,
+        "signature": method.signature,
+        "doc": method.doc,
+        # JavaScript would round long integers, so the example travels as text.
+        "example": json.dumps(method.example, indent=2, ensure_ascii=False),
+        "types": [types.setdefault(each, len(types)) for each in method.types],
+        "streams": any(entry.streams),
+        "restricted": entry.callers is not None,
+        "refusal": _TAKES_STREAM if entry.streams.requests else method.refusal,
+    }
