@@ -183,6 +183,22 @@ class Rule(Enum):
         "To pass a refusal on, declare an exception, or raise a new `RpcError`",
         edition="0.4",
     )
+    RAISES_DECLARED_BASE = Difference(
+        "Client",
+        "A server raises a declared exception that the client's version of the service lacks",
+        "The proxy raises the [nearest base](types.md#exceptions) that its version declares",
+        "It raises `RpcError`",
+        "Catch the base where you catch `RpcError` for a newer exception",
+        edition="0.4",
+    )
+    IMPORTS_FILE_WITH_PACKAGE = Difference(
+        "Server",
+        "`libevrpc serve` is given a file inside a package, such as `shop/orders.py`",
+        "It imports `shop.orders`, as the rest of the program does",
+        "It imports `orders`, unless the file has a relative import",
+        "Import the file's neighbours as members of the package",
+        edition="0.4",
+    )
 
     # -- edition 0.2 --------------------------------------------------------------------
 

@@ -41,7 +41,7 @@ from libevrpc.client.stubs import MethodBase, Stub
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
 from libevrpc.config.credentials import ShownToken
-from libevrpc.config.loading import adjusted, load_settings
+from libevrpc.config.loading import TARGET_VARIABLE, adjusted, load_settings
 from libevrpc.config.settings import ClientSettings, requested_keep_bytes, tls_mode
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
@@ -57,7 +57,7 @@ from libevrpc.protocols.events import (
     MessageLimits,
 )
 from libevrpc.registry.base import ChoosingResolver, Resolver, open_resolver, require_adapter
-from libevrpc.registry.targets import parse_target
+from libevrpc.registry.targets import Target, parse_target
 
 if TYPE_CHECKING:
     import ssl
@@ -115,7 +115,9 @@ class ClientBase:
 
     def __init__(
         self,
-        target: str,
+        # As a keyword, it is the setting. So `RpcClient(target, **asdict(settings))` works too.
+        target: str | None = None,
+        /,
         *,
         wire: str | None = None,
         balancer: str | type[Balancer] | None = None,
@@ -137,16 +139,13 @@ class ClientBase:
         self.settings = load_settings(
             self.client_profile.settings_class, config=config, arguments=given
         )
-        if not isinstance(target, str):
-            raise ConfigError(
-                f"target is {with_article(type(target).__name__)}: write it as text, host:port"
-            )
-        self._target = parse_target(target)
+        self._target = _target_of(target, self.settings)
         with self.settings.located():
             require_adapter(self._target, self.settings)
         if self._target.scheme == "lars":
             if balancer not in (None, "lars"):
-                raise ConfigError(f"target {target}: the agent chooses; leave balancer out")
+                text = f"target {self._target.text}: the agent chooses; leave balancer out"
+                raise ConfigError(text)
             self.settings = adjusted(self.settings, {"balancer": "lars"})
         with self.settings.located():
             self._token = ShownToken(self.settings.token_file)
@@ -486,7 +485,8 @@ class RpcClient(ClientBase):
         target: where to find the servers: `host:port`, `unix:///path`, `list://a:1,b:2`,
             `center://c1:8899,c2:8899[/pkg.Service]`, or another registry (`zk://`, `etcd://`,
             `consul://`, `http://`, `dns://`, `file://`, `lars://`). See
-            docs/reference/registries.md.
+            docs/reference/registries.md. By default, the client reads the variable
+            `LIBEVRPC_TARGET`, or else `target` in the ini file.
         wire: the protocol: `prpc` (the default), `grpc`, `mprpc`, `mprpc-be`, `tinyrpc`,
             `tinyrpc-http`, `geerpc` or `geerpc-http`. Not all of them support every feature; see
             docs/howto/other-protocols.md.
@@ -709,6 +709,22 @@ def _copied_client(kind: type[ClientBase], target: str, settings: dict[str, Any]
     client = kind.__new__(kind)
     ClientBase.__init__(client, target, **settings)
     return client
+
+
+def _target_of(given: object, settings: ClientSettings) -> Target:
+    """Return the given target, or else that of the settings."""
+    if isinstance(given, str):
+        return parse_target(given)
+    if given is not None:
+        kind = with_article(type(given).__name__)
+        raise ConfigError(f"target is {kind}: write it as text, host:port")
+    if not settings.target:
+        raise ConfigError(
+            "the client has no target: pass one, such as host:port or center://host:8899, or set"
+            f" {TARGET_VARIABLE}, or `target` in the section [client] of the ini file"
+        )
+    with settings.located("target"):
+        return parse_target(settings.target)
 
 
 def _own_balancer(balancer: object) -> type[Balancer] | None:

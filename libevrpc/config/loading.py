@@ -35,6 +35,9 @@ TEST_PREFIX = f"{PREFIX}TEST_"
 """Start of the variables that only the project's tests read."""
 EDITION_VARIABLE = f"{PREFIX}EDITION"
 """Sets `edition` for servers and clients alike. The variable of a section wins over it."""
+TARGET_VARIABLE = f"{PREFIX}TARGET"
+"""Sets `target` for clients. The variable of the section wins over it."""
+_SHORT_VARIABLES = {"edition": EDITION_VARIABLE, "target": TARGET_VARIABLE}
 CONFIG_VARIABLE = f"{PREFIX}CONFIG"
 """Names the ini file of everything that is given none."""
 NO_CONFIG = os.devnull
@@ -270,9 +273,9 @@ def _from_environ(kind: type[Settings], environ: Mapping[str, str]) -> dict[str,
     found: dict[str, object] = {}
     for name in rules_of(kind) if environ else ():
         variable = f"{PREFIX}{kind.SECTION}_{name}".upper()
-        if name == "edition" and variable not in environ:
+        if variable not in environ and (short := _SHORT_VARIABLES.get(name)):
             # An empty value means "not set" here, as in the other variables of a whole program.
-            variable = EDITION_VARIABLE if environ.get(EDITION_VARIABLE, "").strip(" \"'") else ""
+            variable = short if environ.get(short, "").strip(" \"'") else ""
         if variable in environ:
             try:
                 found[name] = parse_value(kind, name, environ[variable])
@@ -401,7 +404,7 @@ _PLATFORM = re.compile(
 )
 """Variables that Kubernetes sets for a service called libevrpc-server or the like."""
 _NOT_FOR_SETTINGS = TEST_PREFIX, f"{PREFIX}PURE", f"{PREFIX}RUN_VERBOSE"
-_OF_WHOLE_PROGRAM = compat.VARIABLE, EDITION_VARIABLE, CONFIG_VARIABLE
+_OF_WHOLE_PROGRAM = compat.VARIABLE, CONFIG_VARIABLE, *_SHORT_VARIABLES.values()
 _warned: set[str] = set()
 """Unknown variables that this process has logged."""
 

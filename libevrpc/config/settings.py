@@ -496,6 +496,11 @@ class ClientSettings(Settings):
     )
     decoded_bytes_max: int = rules.decoded_bytes()
     edition: str = rules.edition()
+    target: str = rules.setting(
+        "",
+        "where a client that is given no target finds its servers, such as `center://host:8899`."
+        " The variable LIBEVRPC_TARGET sets it too",
+    )
 
     def check_together(self) -> None:
         """See `Settings.check_together`. Not for users."""

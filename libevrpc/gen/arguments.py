@@ -209,3 +209,5 @@ class ClientArguments(TypedDict, total=False):
     """Maximum memory that the values of one received message of a typed service may take."""
     edition: str | None
     """Set of rules and defaults. A new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
+    target: str | None
+    """Where a client that is given no target finds its servers, such as `center://host:8899`. The variable LIBEVRPC_TARGET sets it too."""
