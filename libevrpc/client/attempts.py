@@ -30,13 +30,13 @@ from libevrpc.call.stream import ClientStream
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.connectivity import Connectivity
-from libevrpc.client.missing_service import reports_missing
+from libevrpc.client.not_served import reports_missing, reports_missing_method
 from libevrpc.client.options import CallOptions
 from libevrpc.encoding.compress import compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.observe.call_log import ClientCallLog
-from libevrpc.protocols.engine import NO_SERVICE_MARK, RequestExtras
+from libevrpc.protocols.engine import NOT_SERVED_MARK, RequestExtras
 from libevrpc.protocols.events import Reply
 from libevrpc.protocols.prpc.extensions import MOVED_FIELD, read_idle
 
@@ -102,6 +102,7 @@ class Attempts:
     # `_further_retry`.
     _free_retries = 0
     _refusals = 0  # by servers that lack the service
+    _missing_method: RpcError | None = None  # the latest refusal by a server that lacks the method
     _drain_ends_s = 0.0  # of the server from which the call was recalled
     _idle_connection_met = False
     _found_no_server = False
@@ -182,8 +183,8 @@ class Attempts:
                 return picked
         try:
             if router.redirects:
-                service = self.options.spec.service
-                picked = router.pick_for(service, self.options.key, self._tried, now_s)
+                spec, key = self.options.spec, self.options.key
+                picked = router.pick_for(spec.service, spec.label, key, self._tried, now_s)
             else:
                 picked = router.pick(self.options.key, self._tried, now_s)
         except RpcError as error:  # the client is closed, or every server is at its limit
@@ -366,8 +367,13 @@ class Attempts:
         options = self.options
         router = self.options.router
         endpoint = call.endpoint
-        if reports_missing(options.spec.service, error.errno, error.text):
-            return self._after_missing(call, error, now_s)
+        spec = options.spec
+        if reports_missing(spec.service, error.errno, error.text):
+            return self._after_missing(call, error, True, now_s)
+        if _is_marked(call) or reports_missing_method(
+            spec.service, spec.method, error.errno, error.text
+        ):
+            return self._after_missing(call, error, False, now_s)
         self._report_failure(call, error, broken, now_s)
         not_delivered = broken and not sent
         if not_delivered and not router.is_listed(endpoint):
@@ -405,7 +411,8 @@ class Attempts:
             self._note_retry(endpoint, error, free=True)
             return retry
         if not_delivered:
-            return _joined(error, router.registry_error())
+            # A server that is down must not hide that the method's name may be wrong.
+            return self._missing_method or _joined(error, router.registry_error())
         return error
 
     def _report_failure(
@@ -536,31 +543,38 @@ class Attempts:
             code = StatusCode.DEADLINE_EXCEEDED
         return copy(error).over_grpc(code)  # other calls may have the same error
 
-    # -- servers that lack the service --------------------------------------------------
+    # -- servers that lack the service or method ----------------------------------------
 
-    def _after_missing(self, call: ClientCall, error: RpcError, now_s: float) -> Step:
-        """Return what follows from a server's report that it lacks the service."""
+    def _after_missing(
+        self, call: ClientCall, error: RpcError, is_service: bool, now_s: float
+    ) -> Step:
+        """Return what follows from a server's report that it lacks the service, or the method."""
         options = self.options
         router = self.options.router
         endpoint = call.endpoint
         self.abandon(call, now_s)
         router.ask_registry(now_s)
-        others_may_have_it = router.note_lacking(endpoint, options.spec.service, now_s)
-        refused = call.reply is not None and call.reply.payload == NO_SERVICE_MARK
-        if refused:
-            may_repeat = router.retries_max > 0
+        name = options.spec.service if is_service else options.spec.label
+        others_may_have_it = router.note_lacking(endpoint, name, now_s)
+        if not is_service:
+            self._missing_method = error
+        # A program may ask for a method to learn whether it exists, so that search is short, and
+        # does not wait for a registry.
+        is_free = is_service and _is_marked(call)
+        may_wait = is_service and not router.is_listed(endpoint)  # The list may be the cache's.
+        if is_free:
+            # It costs no retry, so the number of servers has to end the search.
+            may_repeat = router.retries_max > 0 and self._refusals <= len(router.endpoints())
         else:
-            may_repeat = options.idempotent and self._has_retries_left()
-        # A refusal costs no retry, so the number of servers has to end the search.
-        search_is_over = self._refusals > len(router.endpoints()) or now_s >= self.deadline_s
-        may_retry = may_repeat and not search_is_over and not self._is_committed(call)
-        if may_retry and (others_may_have_it or not router.is_listed(endpoint)):
-            if refused:
+            may_repeat = (_is_marked(call) or options.idempotent) and self._has_retries_left()
+        may_retry = may_repeat and now_s < self.deadline_s and not self._is_committed(call)
+        if may_retry and (others_may_have_it or may_wait):
+            if is_free:
                 self._refusals += 1
-            self._note_retry(endpoint, error, free=refused)
+            self._note_retry(endpoint, error, free=is_free)
             if others_may_have_it:
                 return Retry(0.0)
-            return self._wait(router.registry_answered, error, now_s)  # the list may be the cache's
+            return self._wait(router.registry_answered, error, now_s)
         if (retry := self._further_retry(call, error, True, now_s)) is None:
             return error
         self._note_retry(endpoint, error, free=True)
@@ -659,6 +673,12 @@ class Attempts:
             options.controller.note_end(*end)
         elif options.settings.intercepted:
             options.end = end
+
+
+def _is_marked(call: ClientCall) -> bool:
+    """Return True if the server itself has refused a call whose service or method it lacks."""
+    reply = call.reply
+    return reply is not None and reply.error_code != 0 and reply.payload == NOT_SERVED_MARK
 
 
 def _joined(error: RpcError, registry_error: RpcError | None) -> RpcError:

@@ -18,7 +18,7 @@ from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import Recall
 from libevrpc.channel.pending import ClientCall
-from libevrpc.client.missing_service import AVOID_S
+from libevrpc.client.not_served import Refusals
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import Lock, replaceable
@@ -133,7 +133,7 @@ class Router(RouterCore):
         refresh: asks the registry for a new list.
         retries_max: how often a call may be tried again.
         moves_calls: a call that waits may go to an idle process, whatever the balancer has chosen.
-        redirects: a server lacks a service, so calls use `pick_for` instead of `pick`.
+        redirects: a server lacks a service or method, so calls use `pick_for` instead of `pick`.
     """
 
     __slots__ = ("__dict__", "__weakref__", "redirects")  # C reads only slots
@@ -188,8 +188,7 @@ class Router(RouterCore):
         self._refresh_at_s = 0.0
         self.lost_oneway = Throttle(_LOST_LOGGED_EVERY_S)
         self._tags_checked = False
-        # Until when a service avoids an address: all services of a fixed list share one router.
-        self._lacking: dict[tuple[str, str], float] = {}
+        self._refusals = Refusals()  # All services of a fixed list share one router.
         self.redirects = False
         self.moves_calls = False
 
@@ -488,34 +487,38 @@ class Router(RouterCore):
         with self._lock:
             return self.has_untried(tried) and self._hedge_budget.try_draw(now_s)
 
-    # -- servers that lack a service ----------------------------------------------------
+    # -- servers that lack a service or a method ----------------------------------------
 
-    def note_lacking(self, endpoint: Endpoint, service: str, now_s: float) -> bool:
-        """Avoid an endpoint that lacks a service; return True if another one may have it."""
+    def note_lacking(self, endpoint: Endpoint, name: str, now_s: float) -> bool:
+        """Avoid an endpoint that lacks a service or method; return True if another may have it."""
         with self._lock:
             if len(self._endpoints) > 1:
-                self._lacking[service, endpoint.address] = now_s + AVOID_S
-            return self.has_untried([endpoint, *self._lacking_now(service, now_s)])
+                self._refusals.add(name, endpoint, self._endpoints, now_s)
+                self.redirects = True
+            lacking = self._listed_at(self._refusals.addresses(now_s, [name]))
+            return self.has_untried([endpoint, *lacking])
 
-    def _lacking_now(self, service: str, now_s: float) -> list[Endpoint]:
-        """Drop expired entries, and return the endpoints that lack a service. Under the lock."""
-        self._lacking = {key: end_s for key, end_s in self._lacking.items() if now_s < end_s}
-        self.redirects = bool(self._lacking)
-        return [each for each in self._endpoints if (service, each.address) in self._lacking]
+    def _listed_at(self, addresses: Collection[str]) -> list[Endpoint]:
+        return [each for each in self._endpoints if each.address in addresses] if addresses else []
 
     def pick_for(
-        self, service: str, key: bytes | None, tried: Collection[Endpoint], now_s: float
+        self, service: str, label: str, key: bytes | None, tried: Collection[Endpoint], now_s: float
     ) -> Picked:
-        """Do `pick` among the endpoints that are not known to lack a service."""
+        """Do `pick` among the endpoints that are not known to lack a service or its method."""
         with self._lock:
             balancer = self._balancer
-            lacking = self._lacking_now(service, now_s)
-            in_use = (each.address for each in balancer.states() if each.breaker.closed)
-            if all((service, address) in self._lacking for address in in_use):
+            self.redirects = self._refusals.avoids_any(now_s)
+            addresses = self._refusals.addresses(now_s, [service, label])
+            lacking = self._listed_at(addresses)
+            if all(each.address in addresses for each in balancer.states() if each.breaker.closed):
                 # The others are down, and these may have gained the service.
                 lacking = [each for each in lacking if each in tried]
             if lacking and self.has_untried(lacking) and not self.closed:
-                endpoint = balancer.pick(now_s, key, Exclusions(tried, lacking))
+                # A first try finds out whether a server has gained the method. Retries are too few
+                # for that where most servers lack it, so they prefer one that has never refused.
+                earlier = self._listed_at(self._refusals.ever_refused(label) if tried else ())
+                endpoint = balancer.pick(now_s, key, Exclusions(tried, lacking + earlier))
+                endpoint = endpoint or balancer.pick(now_s, key, Exclusions(tried, lacking))
                 endpoint = endpoint or balancer.pick(now_s, key, Exclusions((), lacking))
                 if endpoint is None:
                     text = f"all servers of {service} have as many calls as they allow this client"
@@ -578,7 +581,7 @@ class Router(RouterCore):
         A listed server may be dead, or stopping too. The offer is repeated, so one ping is enough.
         """
         with self._lock:
-            lacking = {address for _, address in self._lacking}  # an offer names no service
+            lacking = self._refusals.addresses(self._clock())  # an offer names no service
             sound = self._balancer.sound_substitutes_for(stopping)
             others = [each for each in sound if each.address not in lacking]
             if self.closed or not (others and self.retries_max):
@@ -593,7 +596,7 @@ class Router(RouterCore):
             return
         with self._lock:
             endpoint = None if self.closed else self._balancer.usable(process.address)
-            lacking = {address for _, address in self._lacking}
+            lacking = self._refusals.addresses(self._clock())
             if endpoint is None or endpoint.address in lacking:
                 return
             channel = self._channel(endpoint)

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 
 EXPIRED = "deadline reached before the handler finished"
 """Text of the error that the server itself sends for a call whose deadline has passed."""
-NO_SERVICE_MARK = b"evrpc-no-service"
-"""The payload of the `Reply` for a `NoServiceError`. No handler can give an error a payload, and no
-caller sees it."""
+NOT_SERVED_MARK = b"evrpc-no-service"
+"""The payload of the `Reply` for a `NotServedError`. No handler can give an error a payload, and no
+caller sees it. Servers up to 0.3.0 send it only for a whole service, which explains its text."""
 ANY_METHOD = "*"
 """The `method` of a `Callee` that takes the requests for all names that no other one has."""
 NO_DEADLINE_S = 1e9
@@ -270,16 +270,16 @@ class MissingMethod:
 
     def error(self) -> RpcError:
         """Return the error with which the server refuses the request."""
-        unknown = self.errno in (Errno.NO_SERVICE, Errno.NO_METHOD) and not self.service_known
-        return (NoServiceError if unknown else RpcError).from_errno(self.errno, self.text)
+        unknown = self.errno in (Errno.NO_SERVICE, Errno.NO_METHOD)
+        return (NotServedError if unknown else RpcError).from_errno(self.errno, self.text)
 
 
 NOT_FOUND = "Method not found!"
 """All that grpcio says of a method that it does not serve (`_handle_call` in its `_server.py`)."""
 
 
-class NoServiceError(RpcError):
-    """The server's own refusal of a service that it lacks; no handler has run."""
+class NotServedError(RpcError):
+    """The server's own refusal of a service or method that it lacks; no handler has run."""
 
 
 class ReplyExtras(Protocol):

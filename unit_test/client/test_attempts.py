@@ -16,7 +16,7 @@ from libevrpc.client.attempts import Attempts, Wait
 from libevrpc.client.status_retries import StatusRetries
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
-from libevrpc.protocols.engine import NO_SERVICE_MARK
+from libevrpc.protocols.engine import NOT_SERVED_MARK
 from libevrpc.protocols.events import RESPONSE_STREAM, MessageLimits, Reply
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, PrpcDecoder
 from unit_test.client.fakes import (
@@ -38,7 +38,7 @@ START_S = 1e9
 STALE = CallFailure(Errno.STOPPING, "idle", sent=False, stale=True)
 LATE = CallFailure(Errno.TIMED_OUT, "late", sent=True)
 MISSING = Reply(1, Errno.NO_SERVICE, "no service 'Foo' here", b"")
-REFUSED = replace(MISSING, payload=NO_SERVICE_MARK)
+REFUSED = replace(MISSING, payload=NOT_SERVED_MARK)
 AT_ONCE = Retry(0.0)
 
 

@@ -104,9 +104,9 @@ def test_broadcasts_and_redirected_calls_count_like_others():
     spy(rig.budget, "called")
     rig.router.note_lacking(ONE, "Foo", 10.0)
     rig.router.pick_only(ONE, 10.0)
-    rig.router.pick_for("Foo", None, (), 10.0)
+    rig.router.pick_for("Foo", "Foo.bar", None, (), 10.0)
     assert (earned(rig), rig.in_flight) == (2, 2)
-    assert rig.router.pick_for("Foo", None, (TWO,), 10.0)[0] == THREE
+    assert rig.router.pick_for("Foo", "Foo.bar", None, (TWO,), 10.0)[0] == THREE
     assert (earned(rig), rig.in_flight) == (2, 3)
 
 
@@ -284,9 +284,9 @@ def test_a_server_that_lacks_a_service_is_avoided_for_five_seconds():
     router = Rig((ONE, TWO)).router
     assert not router.redirects
     assert router.note_lacking(ONE, "Foo", 10.0)
-    assert {router.pick_for("Foo", None, (TWO,), 14.9)[0] for _ in range(2)} == {TWO}
+    assert {router.pick_for("Foo", "Foo.bar", None, (TWO,), 14.9)[0] for _ in range(2)} == {TWO}
     assert router.redirects
-    assert router.pick_for("Foo", None, (TWO,), 15.0)[0] == ONE
+    assert router.pick_for("Foo", "Foo.bar", None, (TWO,), 15.0)[0] == ONE
     assert not router.redirects
 
 
@@ -294,8 +294,21 @@ def test_each_call_asks_an_avoided_server_once_while_the_others_are_down():
     router = Rig((ONE, TWO)).router
     router.note_lacking(ONE, "Foo", 10.0)
     router.failed(TWO, GONE, 10.0, 0.0, True)
-    assert router.pick_for("Foo", None, (), 10.0)[0] == ONE
-    assert router.pick_for("Foo", None, (ONE, TWO), 10.0)[0] == TWO
+    assert router.pick_for("Foo", "Foo.bar", None, (), 10.0)[0] == ONE
+    assert router.pick_for("Foo", "Foo.bar", None, (ONE, TWO), 10.0)[0] == TWO
+
+
+def test_a_retry_prefers_a_server_that_has_never_refused_the_method():
+    router = Rig((ONE, TWO, THREE)).router
+    router.note_lacking(ONE, "Foo.bar", 10.0)
+    router.note_lacking(TWO, "Foo.bar", 20.0)
+
+    def picked(tried):
+        return {router.pick_for("Foo", "Foo.bar", None, tried, 20.0)[0] for _ in range(6)}
+
+    assert picked(()) == {ONE, THREE}
+    assert picked((TWO,)) == {THREE}
+    assert picked((TWO, THREE)) == {ONE}
 
 
 def test_a_single_server_is_never_avoided():
@@ -307,9 +320,9 @@ def test_a_single_server_is_never_avoided():
 def test_calls_do_not_overflow_to_a_server_that_lacks_the_service():
     router = Rig((ONE, replace(TWO, limit=1))).router
     router.note_lacking(ONE, "Foo", 10.0)
-    router.pick_for("Foo", None, (), 10.0)
+    router.pick_for("Foo", "Foo.bar", None, (), 10.0)
     with pytest.raises(RpcError, match="all servers of Foo have as many calls"):
-        router.pick_for("Foo", None, (), 10.0)
+        router.pick_for("Foo", "Foo.bar", None, (), 10.0)
 
 
 # -- probes -----------------------------------------------------------------------------
@@ -366,7 +379,7 @@ def test_no_substitute_is_pinged_for_calls_that_could_not_move(reason):
     rig = Rig((ONE, TWO), retries_max=0 if reason == "no retries" else 2)
     channel = rig.channel(ONE)
     if reason == "lacking":
-        rig.router.note_lacking(TWO, "Foo", 10.0)
+        rig.router.note_lacking(TWO, "Foo", rig.clock())
     elif reason == "closed":
         rig.router.close("bye")
     channel.on_late(Mock())

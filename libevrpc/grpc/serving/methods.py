@@ -17,6 +17,7 @@ from libevrpc.grpc.serving.contexts import Convert, metadata_of, path_of
 from libevrpc.grpc.serving.handlers import Runner, deserialize, serialize, streams_of
 from libevrpc.grpc.serving.options import CallOptions
 from libevrpc.observe.failures import get_logger
+from libevrpc.protocols.engine import NotServedError
 from libevrpc.protocols.metadata import Metadatum
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.services.methods import FALLBACK, FALLBACK_STREAMS, MethodEntry
@@ -231,7 +232,7 @@ class Methods:
 
     def _runner(self, handler: Handler | None, details: HandlerCallDetails) -> Runner:
         if handler is None:
-            raise RpcError.from_errno(Errno.NO_METHOD, f"no method {details.method!r} here")
+            raise NotServedError.from_errno(Errno.NO_METHOD, f"no method {details.method!r} here")
         return Runner(handler, self._options, converts=True)
 
 

@@ -21,7 +21,7 @@ from libevrpc.net.pieces import UNSENT, Frame
 from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.engine import (
     NO_DEADLINE_S,
-    NO_SERVICE_MARK,
+    NOT_SERVED_MARK,
     STOPPING,
     ClientEngine,
     RequestExtras,
@@ -45,7 +45,7 @@ from libevrpc.protocols.grpc.headers import (
     STATUS_HEADER,
     USUAL,
     header_value,
-    marks_no_service,
+    marks_not_served,
     read_metadata,
     read_status,
     write_metadata,
@@ -469,7 +469,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         if error is not None:
             reply.error_code = error.errno
             reply.error_text = error.text
-            reply.payload = NO_SERVICE_MARK if marks_no_service(call.headers or {}) else b""
+            reply.payload = NOT_SERVED_MARK if marks_not_served(call.headers or {}) else b""
             fields["grpc-status"] = str(int(error.code))
             if origin := (call.headers or {}).get(ORIGIN_FIELD):
                 fields[ORIGIN_FIELD] = unquote(origin)

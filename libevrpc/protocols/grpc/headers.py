@@ -33,8 +33,8 @@ ERRNO_HEADER = f"{OWN_PREFIX}errno"
 """A status alone does not show whether the method was executed; the number does."""
 STATUS_HEADER = f"{OWN_PREFIX}status"
 """The status for our own clients, the same over all protocols; see `RpcError.grpc_code`."""
-NO_SERVICE_FIELD = (f"{OWN_PREFIX}no-service", "1")
-"""The trailer that stands for `NO_SERVICE_MARK`."""
+NOT_SERVED_FIELD = (f"{OWN_PREFIX}no-service", "1")
+"""The trailer that stands for `NOT_SERVED_MARK`."""
 
 _KEY = re.compile(
     rf"(?!{OWN_PREFIX}|grpc-internal-|(te|host|user-agent|content-(type|length)"
@@ -160,6 +160,6 @@ def read_status(headers: Mapping[str, str]) -> RpcError | None:
     return RpcError(code, unquote(headers.get("grpc-message", "")), errno=errno)
 
 
-def marks_no_service(headers: Mapping[str, str]) -> bool:
-    """Return True if `NO_SERVICE_FIELD` comes from the peer itself; see `read_status`."""
-    return NO_SERVICE_FIELD in headers.items() and ACCEPT_ENCODING in headers.items()
+def marks_not_served(headers: Mapping[str, str]) -> bool:
+    """Return True if `NOT_SERVED_FIELD` comes from the peer itself; see `read_status`."""
+    return NOT_SERVED_FIELD in headers.items() and ACCEPT_ENCODING in headers.items()

@@ -15,7 +15,7 @@ from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import (
     STOPPING,
     Callee,
-    NoServiceError,
+    NotServedError,
     Outcome,
     ReplyExtras,
     Response,
@@ -35,7 +35,7 @@ from libevrpc.protocols.grpc.expiry import late_requests, stalled_responses
 from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING,
     ACCEPT_ENCODING_OF_OTHERS,
-    NO_SERVICE_FIELD,
+    NOT_SERVED_FIELD,
     invalid_keys,
     write_metadata,
     write_status,
@@ -319,8 +319,8 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
 
     def _send_error(self, call: IncomingCall, error: RpcError) -> None:
         trailers = encode_fields(write_status(error))
-        if isinstance(error, NoServiceError) and not _is_from_grpc_library(call.headers):
-            trailers += encode_fields([NO_SERVICE_FIELD])  # gRPC's libraries would show it.
+        if isinstance(error, NotServedError) and not _is_from_grpc_library(call.headers):
+            trailers += encode_fields([NOT_SERVED_FIELD])  # gRPC's libraries would show it.
         warn_of_lost_metadata("grpc", invalid_keys(error.details.items()))
         if too_long := self.unsendable_error(trailers):
             trailers = encode_fields(write_status(too_long))

@@ -49,7 +49,7 @@ from libevrpc.gen.rpc_meta_pb2 import (
 from libevrpc.native import replaceable
 from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
 from libevrpc.protocols.arrival import Arrival
-from libevrpc.protocols.engine import NO_SERVICE_MARK, RequestExtras
+from libevrpc.protocols.engine import NOT_SERVED_MARK, RequestExtras
 from libevrpc.protocols.events import (
     Broken,
     Dropped,
@@ -511,7 +511,7 @@ def _reply(encoded: bytes, body: bytes) -> Event:
         # brpc's SendRpcResponse sets checksum and compression as for a success, but sends no
         # body. Its client ignores both in an error, and so does this one.
         text = meta.response.error_text.decode("utf-8", "replace")
-        mark = NO_SERVICE_MARK if body == NO_SERVICE_MARK else b""
+        mark = NOT_SERVED_MARK if body == NOT_SERVED_MARK else b""
         return Reply(meta.correlation_id, errno, text, mark, user_fields=fields)
     fault = _body_fault(meta, body)
     if fault is not None:

@@ -13,10 +13,10 @@ from libevrpc.net.pieces import Frame
 from libevrpc.protocols.arrival import Arrival, ArrivalLimit
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import (
-    NO_SERVICE_MARK,
+    NOT_SERVED_MARK,
     STOPPING,
     Callee,
-    NoServiceError,
+    NotServedError,
     Outcome,
     ReplyExtras,
     Response,
@@ -266,8 +266,8 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
             if outcome.origin:
                 fields[ORIGIN_FIELD] = outcome.origin
             mark = b""
-            if self._greeted and isinstance(outcome, NoServiceError):
-                mark = NO_SERVICE_MARK
+            if self._greeted and isinstance(outcome, NotServedError):
+                mark = NOT_SERVED_MARK
             frame = encode_error(call_id, outcome.errno, outcome.text, fields, mark)
         elif isinstance(outcome, Response):
             frame = outcome.data

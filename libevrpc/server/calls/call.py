@@ -69,7 +69,7 @@ from libevrpc.errors import (
 from libevrpc.native import replaceable
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
-from libevrpc.protocols.engine import EXPIRED, Callee, Outcome, ServerEngine
+from libevrpc.protocols.engine import EXPIRED, Callee, NotServedError, Outcome, ServerEngine
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.controller import EndHooks, ServerController, controlled_by
@@ -757,7 +757,8 @@ def _sendable(error: RpcError, fields: Mapping[Any, object]) -> RpcError:
         for key, value in fields.items()
         if isinstance(key, str) and isinstance(value, str)
     }
-    sendable = RpcError(code, str(error.text), errno=errno, details=details)
+    kind = NotServedError if type(error) is NotServedError else RpcError  # No handler has run then.
+    sendable = kind(code, str(error.text), errno=errno, details=details)
     if error.grpc_code is None:
         return sendable
     return sendable.over_grpc(error.grpc_code)

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, EncodeError
@@ -34,7 +35,7 @@ from libevrpc.encoding.protobufs import (
     parser_of,
 )
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode, UsageError, with_article
-from libevrpc.protocols.engine import ObjectShape
+from libevrpc.protocols.engine import NotServedError, ObjectShape
 from libevrpc.protocols.events import Streams
 from libevrpc.server.calls.chain import is_non_blocking, start_non_blocking
 from libevrpc.server.executors.batches import with_batcher
@@ -51,7 +52,10 @@ from libevrpc.server.services.offers import ObjectOffer
 log = logging.getLogger(__name__)
 
 _Handler = TypeVar("_Handler", bound=Callable[..., Any])
+_OF_BASES: WeakSet[Callable[..., Any]] = WeakSet()
+"""The methods that `service_base` has made."""
 _USUAL_JSON = JsonRules()
+_GRPCIO_WITHOUT_COMMENT = "Missing associated documentation comment in .proto file."
 _CALL_OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type", "result", "mode")
 """Arguments of a client's `call`, beside those of the method; see docs/howto/calls.md."""
 
@@ -83,10 +87,14 @@ def service_entries(
     entries = []
     for method in descriptor.methods:
         handler = protobuf_handler(method, implementation)
+        doc = _doc_of(handler, method)
         if is_batched(handler) and (method.client_streaming or method.server_streaming):
             raise UsageError(f"{method.full_name} streams, so it cannot be batched")
         handler, batcher = with_batcher(handler)
         called, takes_controller = with_controller(handler, method)
+        function = getattr(handler, "__func__", None)
+        if inspect.isfunction(function) and function in _OF_BASES:
+            called = partial(refuse_unimplemented, method.full_name)
         if method.server_streaming and is_non_blocking(handler):
             called, takes_controller = partial(_start_non_blocking, handler), True
         if is_generator(handler) and not method.server_streaming:
@@ -103,9 +111,22 @@ def service_entries(
                 is_async=is_async(handler),
                 streams=Streams(method.client_streaming, method.server_streaming),
                 batcher=batcher,
+                doc=doc,
             )
         )
     return entries
+
+
+def _doc_of(handler: Callable[..., Any], method: MethodDescriptor) -> str:
+    """Return a handler's own or inherited docstring.
+
+    Descriptors have no comments, but generated base classes have them as their docstrings.
+    """
+    if not inspect.isroutine(handler):  # A `partial` has only the docstring of its class.
+        return ""
+    doc = inspect.getdoc(handler) or ""
+    is_filler = doc in (_GRPCIO_WITHOUT_COMMENT, method.full_name)  # of a method without a comment
+    return "" if is_filler else doc
 
 
 def _start_non_blocking(handler: Callable[..., Any], request: Any, controller: Any) -> None:
@@ -173,10 +194,18 @@ def service_base(descriptor: ServiceDescriptor) -> type[Any]:
 
 def _unimplemented(method: MethodDescriptor) -> Any:
     def handler(self: Any, request: Any) -> Any:
-        name = f"{method.containing_service.full_name}.{method.name}"
-        raise RpcError.from_errno(Errno.NO_METHOD, f"{name} is not implemented here")
+        raise RpcError.from_errno(Errno.NO_METHOD, f"{method.full_name} is not implemented here")
 
+    _OF_BASES.add(handler)
     return handler
+
+
+def refuse_unimplemented(label: str, /, *positional: Any, **keywords: Any) -> Any:
+    """Stand in for the handler of a declared method that an object lacks.
+
+    No code of the program may call this function: its error tells the client that nothing has run.
+    """
+    raise NotServedError.from_errno(Errno.NO_METHOD, f"{label} is not implemented here")
 
 
 # -- plain objects ---------------------------------------------------------------------------

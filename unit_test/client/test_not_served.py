@@ -1,16 +1,27 @@
-"""A call goes elsewhere if a listed server lacks its service, but never after it has run."""
+"""A call goes elsewhere if its server lacks the service or method, but never after it has run."""
 
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack
 from time import monotonic
+from typing import Protocol
 
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.message_factory import GetMessageClass
 
 import libevrpc
 from libevrpc import ClientController, RpcClient, RpcError, StatusCode, aio
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.client.missing_service import AVOID_S, reports_missing
+from libevrpc.client.not_served import (
+    AVOID_S,
+    NAMES_MAX,
+    Refusals,
+    reports_missing,
+    reports_missing_method,
+)
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.testing import serve
 
 
@@ -41,9 +52,21 @@ def keep():
         yield stack.enter_context
 
 
+@libevrpc.service(name="missing.Shop")
+class OldShop:
+    def is_open(self) -> bool:
+        return True
+
+
 @pytest.fixture
 def servers(keep):
     return keep(serve(Other())), keep(serve(Shop()))
+
+
+@pytest.fixture(params=[Other, OldShop])
+def either(request, keep):
+    """Return a server that lacks the service or only its methods, and one that has them."""
+    return keep(serve(request.param())), keep(serve(Shop()))
 
 
 @pytest.fixture(params=["prpc", "grpc"])
@@ -67,10 +90,10 @@ def calls(client, method=BUY, keys=(None,) * 10):
 
 
 @pytest.mark.parametrize("keys", [[None] * 10, [str(each) for each in range(60)]])
-def test_one_call_is_retried_and_later_ones_avoid_the_server(connect, servers, keys):
-    client, asked = connect(*servers), []
+def test_one_call_is_retried_and_later_ones_avoid_the_server(connect, either, keys):
+    client, asked = connect(*either), []
     client.route("missing.Shop")[0].refresh = lambda: asked.append(True)
-    assert calls(client, keys=keys) == (1, {servers[1].address})
+    assert calls(client, keys=keys) == (1, {either[1].address})
     assert asked
 
 
@@ -82,22 +105,22 @@ def test_the_server_keeps_the_calls_of_its_own_service(connect, servers):
 
 
 @pytest.mark.parametrize("hedged", [False, True])
-def test_futures(connect, servers, hedged):
-    client = connect(*servers, hedge_after_s=0.001)
+def test_futures(connect, either, hedged):
+    client = connect(*either, hedge_after_s=0.001)
     futures = [client.future(BUY, idempotent=hedged) for _ in range(40)]
     assert {each.result() for each in futures} == {7}
 
 
-def test_coroutines(connect, servers):
+def test_coroutines(connect, either):
     async def main():
-        async with connect(*servers, kind=aio.RpcClient) as client:
+        async with connect(*either, kind=aio.RpcClient) as client:
             return [await client.call(BUY) for _ in range(2)]
 
     assert asyncio.run(main()) == [7, 7]
 
 
-def test_streams(connect, servers):
-    shop = connect(*servers).proxy(Shop)
+def test_streams(connect, either):
+    shop = connect(*either).proxy(Shop)
     assert [*shop.items(), *shop.items()] == [7, 7]
 
 
@@ -119,8 +142,8 @@ def test_an_error_without_the_mark_repeats_only_idempotent_calls(
     assert calls(client) == (0, {servers[1].address})
 
 
-def test_the_caller_does_not_see_the_mark(connect, servers):
-    error = connect(servers[0]).future(BUY).exception()
+def test_the_caller_does_not_see_the_mark(connect, either):
+    error = connect(either[0]).future(BUY).exception()
     assert (type(error), error.details) == (RpcError, {"grpc-status": "12"})
 
 
@@ -140,7 +163,7 @@ def test_an_avoided_server_is_tried_when_the_others_are_down(connect, servers, g
     assert error is None if gained else error.code is StatusCode.UNAVAILABLE
 
 
-@pytest.mark.parametrize(("method", "retries"), [(BUY, 1), ("Other.absent", 0)])
+@pytest.mark.parametrize(("method", "retries"), [(BUY, 1), ("Other.absent", 1)])
 def test_what_no_server_has_is_unimplemented(connect, keep, method, retries):
     client, controller = connect(keep(serve(Other())), keep(serve(Other()))), ClientController()
     error = client.future(method, controller=controller).exception()
@@ -161,7 +184,7 @@ def test_a_server_that_gains_the_service_is_called_again(connect, servers):
     calls(client)
     servers[0].server.add_object(Shop())
     router, later_s = client.route("missing.Shop")[0], monotonic() + AVOID_S
-    router.released(router.pick_for("missing.Shop", None, (), later_s)[0], later_s)
+    router.released(router.pick_for("missing.Shop", BUY, None, (), later_s)[0], later_s)
     assert len(calls(client)[1]) == 2
     assert not router.redirects
 
@@ -179,3 +202,103 @@ def test_the_reports_of_other_projects(text):
     assert reports_missing("Shop", 1001, text)
     assert not reports_missing("Sho", 1001, text)
     assert not reports_missing("Shop", 2001, text)
+
+
+# -- servers that lack only the method --------------------------------------------------
+
+
+def test_the_server_keeps_the_calls_of_its_other_methods(connect, keep):
+    old, new = keep(serve(OldShop())), keep(serve(Shop()))
+    client = connect(old, new)
+    assert calls(client) == (1, {new.address})
+    assert calls(client, "missing.Shop.is_open") == (1, {old.address})
+
+
+@pytest.mark.parametrize("retries_max", [0, 1, 2])
+def test_the_search_for_a_method_ends_with_the_retries(connect, keep, retries_max):
+    client = connect(*(keep(serve(OldShop())) for _ in range(4)), retries_max=retries_max)
+    controller = ClientController()
+    error = client.future(BUY, controller=controller).exception()
+    assert (error.code, controller.retries) == (StatusCode.UNIMPLEMENTED, retries_max)
+
+
+def test_a_server_that_is_down_does_not_hide_a_wrong_name(connect, keep):
+    old, gone = keep(serve(OldShop())), keep(serve(OldShop()))
+    client = connect(old, gone)
+    gone.server.stop()
+    for _ in range(3):
+        assert "has no method 'buy'" in client.future(BUY).exception().text
+
+
+def test_a_handler_that_passes_the_refusal_of_its_method_on_is_not_repeated(connect, keep):
+    shops = [Shop(keep(serve(OldShop())).client) for _ in range(2)]
+    client = connect(*(keep(serve(each)) for each in shops))
+    for _ in range(4):
+        with pytest.raises(RpcError, match="has no method 'buy'"):
+            client.call(BUY)
+    assert sum(each.runs for each in shops) == 4
+
+
+def test_a_declared_method_without_an_implementation_is_called_elsewhere(connect, keep):
+    @libevrpc.service(name="missing.Shop")
+    class Declared(Protocol):
+        def buy(self) -> int: ...
+        def is_open(self) -> bool: ...
+
+    class Unfinished(Declared):
+        def is_open(self):
+            return True
+
+    new = keep(serve(Shop()))
+    assert calls(connect(keep(serve(Unfinished())), new)) == (1, {new.address})
+
+
+@pytest.mark.parametrize("has_worked", [False, True])
+def test_the_method_of_a_protobuf_base_is_called_elsewhere_unless_a_handler_calls_it(
+    connect, keep, has_worked
+):
+    ping = {"name": "Ping", "input_type": ".Empty", "output_type": ".Empty"}
+    service = {"name": "Pings", "method": [ping]}
+    file = FileDescriptorProto(name="p.proto", message_type=[{"name": "Empty"}], service=[service])
+    pool = DescriptorPool()
+    pool.Add(file)
+    descriptor = pool.FindServiceByName("Pings")
+    base = libevrpc.service_base(descriptor)
+
+    class Passing(base):
+        def Ping(self, request):  # noqa: N802
+            return super().Ping(request)
+
+    class Answering(base):
+        def Ping(self, request):  # noqa: N802
+            return request
+
+    first = Passing() if has_worked else base()
+    stub = connect(keep(serve(first)), keep(serve(Answering()))).stub(descriptor)
+    request = GetMessageClass(descriptor.methods[0].input_type)()
+    error = stub.Ping.future(request).exception()
+    assert error.code is StatusCode.UNIMPLEMENTED if has_worked else error is None
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "service 'a.Shop' has no method 'buy'; it has sell",
+        "[E1002]Fail to find method=Shop/buy",
+        "unknown method buy for service Shop",
+    ],
+)
+def test_the_reports_of_a_missing_method_by_servers_without_the_mark(text):
+    assert reports_missing_method("Shop", "buy", 1002, text)
+    assert not reports_missing_method("Shop", "sell", 1002, text)
+    assert not reports_missing_method("Shop", "buy", 2001, text)
+
+
+def test_only_the_latest_names_and_the_listed_servers_are_remembered():
+    refusals = Refusals()
+    one, two = listed = [parse_endpoint(f"127.0.0.1:{port}") for port in (1, 2)]
+    for name in range(NAMES_MAX + 1):
+        refusals.add(str(name), one, listed, 0.0)
+    assert [refusals.addresses(0.0, [name]) for name in "01"] == [set(), {one.address}]
+    refusals.add("1", two, [two], 0.0)
+    assert list(refusals.ever_refused("1")) == [two.address]
