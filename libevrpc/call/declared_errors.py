@@ -43,6 +43,13 @@ FIELDS_KEY = "error-fields"
 """The keys in `RpcError.details`. The fields are a JSON object in ASCII, as gRPC's trailers are."""
 STATE_KEY = "error-state"
 """Has an `ErrorState` where the fields do not suffice. Peers of 0.2.0 neither send nor read it."""
+BASES_KEY = "error-bases"
+"""Describes the exception as each of its declared bases, for a client that lacks its class. It is a
+JSON object with the names of the bases, nearest first, and those details in which each differs."""
+_ALL_DETAILS_BYTES_MAX = 7 * 1024
+"""Bases are added only up to this size of the whole error: grpcio's clients accept 8 KiB."""
+_BASES_BYTES_LEAST = 256
+"""Room that a long error still has for bases, whose names suffice if their fields are the same."""
 FIELDS_BYTES_MAX = 32 * 1024
 """Half of the default of `header_bytes_max`, above which a client ends the connection."""
 _MISSING = object()
@@ -265,17 +272,36 @@ class DeclaredErrors:
 
     def sent(self, exception: BaseException) -> BaseException:
         """Return the error for a declared exception or one of a subclass; else the exception."""
-        kind = next(filter(self.by_class.__contains__, type(exception).__mro__), None)
-        if kind is None or isinstance(exception, RpcError):
+        kinds = list(filter(self.by_class.__contains__, type(exception).__mro__))
+        if not kinds or isinstance(exception, RpcError):
             return exception
+        kind, *bases = kinds
         try:
             error = self.by_class[kind].sent(exception)
+            self._add_bases(error, exception, bases)
         except Exception as exc:
             log.exception("declared exception cannot be sent type=%s", kind.__name__)
             text = f"{kind.__name__} cannot be sent: {getattr(exc, 'text', type(exc).__name__)}"
             error = RpcError.from_errno(Errno.BAD_RESPONSE, text)
         error.__cause__ = exception
         return error
+
+    def _add_bases(self, error: RpcError, exception: BaseException, bases: list[type]) -> None:
+        """Add what a server would send that declares only one of these bases."""
+        own = {STATE_KEY: "{}", **error.details}
+        size = len(error.text) + sum(map(len, own.values()))
+        room = max(_ALL_DETAILS_BYTES_MAX - size, _BASES_BYTES_LEAST)
+        described = {}
+        for base in bases:
+            try:
+                details = {STATE_KEY: "{}", **self.by_class[base].sent(exception).details}
+            except Exception:  # noqa: BLE001 - a subclass may give a field another type
+                return
+            name = details.pop(NAME_KEY)
+            described[name] = {key: each for key, each in details.items() if each != own[key]}
+            if len(text := json.dumps(described, separators=(",", ":"))) > room:
+                return
+            error.details = {**error.details, BASES_KEY: text}
 
     def reraise(self, error: RpcError) -> None:
         """Raise the exception that an error carries, if it is a declared one.
@@ -285,3 +311,19 @@ class DeclaredErrors:
         """
         if (declared := self._by_name.get(error.details.get(NAME_KEY, ""))) is not None:
             raise declared.received(error.details) from error
+
+    def reraise_or_base(self, error: RpcError) -> None:
+        """Do `reraise`; for an exception that is not declared here, raise its nearest base that is.
+
+        Raises:
+            RpcError: 2002, its fields do not fit the class.
+        """
+        self.reraise(error)
+        try:
+            text = error.details.get(BASES_KEY, "{}")
+            bases = msgspec.json.decode(text, type=dict[str, dict[str, str]])
+        except ValueError:  # The caller gets the error itself, as from a server without this key.
+            return
+        for name, differences in bases.items():
+            if (declared := self._by_name.get(name)) is not None:
+                raise declared.received({**error.details, **differences}) from error

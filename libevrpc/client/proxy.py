@@ -14,7 +14,9 @@ from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import run
 from libevrpc.client.streaming import Exchange, StreamCall, start_upload
 from libevrpc.client.stubs import CallArguments
+from libevrpc.compat import Rule
 from libevrpc.config.inifile import nearest
+from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import RpcError, UsageError
 
 if TYPE_CHECKING:
@@ -38,6 +40,8 @@ _OPTIONS = tuple(ProxyArguments.__annotations__)
 
 class ProxyOwner(Protocol):
     """The client of a proxy; see `ClientBase`."""
+
+    settings: ClientSettings
 
     def typed_spec(
         self, name: str, method: MethodContract, content_type: int | None, borrows: bool
@@ -122,7 +126,10 @@ class Proxy:
             self._style.waits and not method.streams.responses,
             given("metadata"),
         )
-        function = self._style.make_function(method, options, self._contract.errors.reraise)
+        errors = self._contract.errors
+        raises_base = Rule.RAISES_DECLARED_BASE.holds(self._client.settings.edition)
+        reraise = errors.reraise_or_base if raises_base else errors.reraise
+        function = self._style.make_function(method, options, reraise)
         function.__name__ = name
         function.__qualname__ = spec.label
         function.__doc__ = method.doc
