@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import functools
-import importlib
-import inspect
 import logging
 import os
 import signal
@@ -18,8 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.cli.arguments import add_log_level, start_logging
+from libevrpc.cli.loading import load_objects
 from libevrpc.cli.output import ExitStatus, print_line
-from libevrpc.config.inifile import nearest, read_ini
+from libevrpc.config.inifile import read_ini
 from libevrpc.config.loading import (
     CONFIG_VARIABLE,
     EDITION_VARIABLE,
@@ -28,7 +26,6 @@ from libevrpc.config.loading import (
     parse_value,
 )
 from libevrpc.config.settings import ServerSettings, rules_of
-from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.system import system
 
@@ -134,7 +131,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
 
     def load() -> RpcServer:
         sys.path.insert(0, os.getcwd())
-        found = [each for target in given.targets for each in _load(target)]
+        edition = load_settings(ServerSettings, config=given.config, arguments=arguments).edition
+        found = [each for target in given.targets for each in load_objects(target, edition)]
         start_logging(given, _LOG_FORMAT)  # only now, so that a program's own set-up counts
         made.append(_server_for(found, given.config, arguments))
         return made[0]
@@ -202,54 +200,6 @@ def _settings_in(given: argparse.Namespace) -> dict[str, Any]:
         except ConfigError as exc:
             raise ConfigError(f"--{name.replace('_', '-')}: {exc}") from None
     return found
-
-
-def _load(target: str) -> list[Any]:
-    """Return the objects that ``MODULE:NAME`` stands for."""
-    where, _, path = target.rpartition(":")
-    if not (where and path):
-        raise UsageError(f"{target}: write MODULE:NAME, such as orders:Orders")
-    if file := Path(where).absolute() if where.endswith(".py") else None:
-        if not file.is_file():
-            raise UsageError(f"{where}: no such file")
-        sys.path.insert(0, str(file.parent))
-        where = file.stem
-    try:
-        found: Any = importlib.import_module(where)
-    except (ModuleNotFoundError, TypeError) as exc:
-        missing = getattr(exc, "name", None)
-        if not (where.startswith(".") or f"{where}.".startswith(f"{missing}.")):
-            raise  # the module is there, and fails itself
-        raise UsageError(f"{target}: no module {where!r} in {os.getcwd()} or installed") from None
-    if file and not file.samefile(getattr(found, "__file__", None) or os.curdir):
-        raise UsageError(f"{target}: another module has the name {where}; rename the file")
-    for name in path.split("."):
-        if not hasattr(found, name):
-            hint = nearest(name, [each for each in dir(found) if not each.startswith("_")])
-            source = getattr(found, "__file__", None) or getattr(found, "__name__", where)
-            raise UsageError(f"{target}: {source} has no {name!r}{hint}")
-        found = getattr(found, name)
-    made = _called(found, target) if _is_factory(found) else found
-    return list(made) if type(made) in (list, tuple) else [made]
-
-
-def _is_factory(found: object) -> bool:
-    return isinstance(found, type | functools.partial) or inspect.isroutine(inspect.unwrap(found))  # type: ignore[arg-type]
-
-
-def _called(factory: Callable[[], Any], target: str) -> Any:
-    """Return what a class or a factory makes."""
-    if inspect.iscoroutinefunction(factory):
-        raise UsageError(f"{target} is async: await what it needs in a hook, @libevrpc.on_start")
-    if inspect.isabstract(factory) or getattr(factory, "_is_protocol", False):
-        raise UsageError(f"{target} only declares a service: name a class that implements it")
-    try:
-        signature_of(factory).bind()
-    except TypeError as exc:
-        raise UsageError(f"{target}: {exc}; name a function that makes the object") from None
-    except ValueError:  # a builtin that hides its signature
-        pass
-    return factory()
 
 
 def _server_flags(config: str | None, settings: dict[str, Any]) -> list[str]:

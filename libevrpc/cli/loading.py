@@ -1,0 +1,118 @@
+"""Import what `MODULE:NAME` or `FILE.py:NAME` stands for on a command line."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import importlib
+import inspect
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from libevrpc.compat import DEFAULT_EDITION, Rule
+from libevrpc.config.inifile import nearest
+from libevrpc.encoding.hints import signature_of
+from libevrpc.errors import UsageError
+
+
+def split_target(target: str) -> tuple[str, str]:
+    """Return the module or file of a target, and the name in it.
+
+    Raises:
+        UsageError: one of them is missing.
+    """
+    where, _, name = target.rpartition(":")
+    if not (where and name):
+        raise UsageError(f"{target}: write MODULE:NAME, such as orders:Orders")
+    return where, name
+
+
+def find_object(target: str, edition: str = DEFAULT_EDITION) -> Any:
+    """Import a target's module, and return the named object without calling it.
+
+    Raises:
+        UsageError: there is no such file, module or name. A module's own errors pass unchanged.
+    """
+    where, path = split_target(target)
+    if file := Path(where).absolute() if where.endswith(".py") else None:
+        if not file.is_file():
+            raise UsageError(f"{where}: no such file")
+        where = _make_importable(file, edition)
+    try:
+        found: Any = importlib.import_module(where)
+    except (ModuleNotFoundError, TypeError) as exc:
+        missing = getattr(exc, "name", None)
+        if not (where.startswith(".") or f"{where}.".startswith(f"{missing}.")):
+            raise  # the module is there, and fails itself
+        raise UsageError(f"{target}: no module {where!r} in {os.getcwd()} or installed") from None
+    if file and not file.samefile(getattr(found, "__file__", None) or os.curdir):
+        raise UsageError(f"{target}: another module has the name {where}; rename the file")
+    for name in path.split("."):
+        if not hasattr(found, name):
+            hint = nearest(name, [each for each in dir(found) if not each.startswith("_")])
+            source = getattr(found, "__file__", None) or getattr(found, "__name__", where)
+            raise UsageError(f"{target}: {source} has no {name!r}{hint}")
+        found = getattr(found, name)
+    return found
+
+
+def _make_importable(file: Path, edition: str) -> str:
+    """Put the folder from which a file is imported on `sys.path`, and return its module's name."""
+    file = Path(os.path.normpath(file)) if file.parent.name == os.pardir else file
+    root = file.parent
+    while root.name.isidentifier() and (root / "__init__.py").is_file():
+        root = root.parent
+    if _has_relative_import(file):
+        root = min(root, file.parent.parent)  # A package need not have an __init__.py (PEP 420).
+    elif not Rule.IMPORTS_FILE_WITH_PACKAGE.holds(edition):
+        sys.path.insert(0, str(file.parent))
+        if root != file.parent:
+            sys.path.append(str(root))  # for `from shop import models`
+        return file.stem
+    sys.path.insert(0, str(root))
+    return ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+
+
+def _has_relative_import(file: Path) -> bool:
+    """Return True if a file needs its package. A conditional import may have a fallback."""
+    try:
+        nodes: list[ast.AST] = [ast.parse(file.read_bytes())]
+    except (OSError, SyntaxError, ValueError):  # The import reports these.
+        return False
+    for node in nodes:
+        if not isinstance(node, ast.If | ast.Try):
+            nodes += ast.iter_child_nodes(node)
+    return any(isinstance(node, ast.ImportFrom) and node.level for node in nodes)
+
+
+def load_objects(target: str, edition: str) -> list[Any]:
+    """Return the objects to serve for a target; a class or a factory is called.
+
+    Raises:
+        UsageError: as `find_object`, or the class or factory cannot be called without arguments.
+    """
+    found = find_object(target, edition)
+    made = _called(found, target) if _is_factory(found) else found
+    return list(made) if type(made) in (list, tuple) else [made]
+
+
+def _is_factory(found: object) -> bool:
+    return isinstance(found, type | functools.partial) or inspect.isroutine(inspect.unwrap(found))  # type: ignore[arg-type]
+
+
+def _called(factory: Callable[[], Any], target: str) -> Any:
+    """Return what a class or a factory makes."""
+    if inspect.iscoroutinefunction(factory):
+        raise UsageError(f"{target} is async: await what it needs in a hook, @libevrpc.on_start")
+    if inspect.isabstract(factory) or getattr(factory, "_is_protocol", False):
+        raise UsageError(f"{target} only declares a service: name a class that implements it")
+    try:
+        signature_of(factory).bind()
+    except TypeError as exc:
+        raise UsageError(f"{target}: {exc}; name a function that makes the object") from None
+    except ValueError:  # a builtin that hides its signature
+        pass
+    return factory()
