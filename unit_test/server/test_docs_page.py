@@ -272,6 +272,7 @@ def check_access_rules(browser):
     assert refund.ends_with("OK").startswith("true")
 
 
+@pytest.mark.slow
 def test_in_a_browser(browser, tmp_path):
     (path := tmp_path / "tokens").touch(0o600)
     path.write_text(f"# name: clerk\n{CLERK}\n# name: owner\n{OWNER}\n")

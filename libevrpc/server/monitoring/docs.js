@@ -187,8 +187,9 @@ async function readStream(reply, outcome) {
       if (isStatus) status = JSON.parse(line.slice("data: ".length));
       else outcome.addResponse(line.slice("data: ".length));
     }
-    if (performance.now() - pausedMs > PAINT_MS) { // Reads that never wait would block the page.
-      await new Promise(resolve => setTimeout(resolve));
+    // The reads of a fast stream never wait, and would leave no time for a click on Stop.
+    if (!status && performance.now() - pausedMs > PAINT_MS) {
+      await new Promise(resolve => setTimeout(resolve, PAINT_MS));
       pausedMs = performance.now();
     }
   }
