@@ -81,6 +81,7 @@ FOREIGN = {
     "rich": "extra cli",
     "grpc": "extra grpcio",
     "httptools": "extra http",
+    "cryptography": "extra keygen",
     "prometheus_client": "extra metrics",
     "opentelemetry": "extra otel",
     "uvloop": "used where installed",

@@ -1,0 +1,1 @@
+"""The certificates, keys and settings that `libevrpc keygen` writes."""
