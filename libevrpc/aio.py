@@ -387,7 +387,8 @@ class RpcClient(ClientBase):
     The constructor and the methods take the same arguments as those of `libevrpc.RpcClient`.
 
     Args:
-        target: where to find the servers, such as `host:port` or `center://host:8899`.
+        target: where to find the servers, such as `host:port` or `center://host:8899`. By default,
+            it is that of the variable `LIBEVRPC_TARGET` or of the ini file.
     """
 
     def stub(self, service: ServiceDescriptor) -> Stub:

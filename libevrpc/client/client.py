@@ -42,7 +42,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.loading import TARGET_VARIABLE, adjusted, load_settings
-from libevrpc.config.settings import ClientSettings, requested_keep_bytes, tls_mode
+from libevrpc.config.settings import ClientSection, ClientSettings, requested_keep_bytes, tls_mode
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
 from libevrpc.native import accelerated
@@ -115,9 +115,7 @@ class ClientBase:
 
     def __init__(
         self,
-        # As a keyword, it is the setting. So `RpcClient(target, **asdict(settings))` works too.
         target: str | None = None,
-        /,
         *,
         wire: str | None = None,
         balancer: str | type[Balancer] | None = None,
@@ -139,7 +137,7 @@ class ClientBase:
         self.settings = load_settings(
             self.client_profile.settings_class, config=config, arguments=given
         )
-        self._target = _target_of(target, self.settings)
+        self._target = _target_of(target, config)
         with self.settings.located():
             require_adapter(self._target, self.settings)
         if self._target.scheme == "lars":
@@ -711,13 +709,14 @@ def _copied_client(kind: type[ClientBase], target: str, settings: dict[str, Any]
     return client
 
 
-def _target_of(given: object, settings: ClientSettings) -> Target:
+def _target_of(given: object, config: str | Path | None) -> Target:
     """Return the given target, or else that of the settings."""
     if isinstance(given, str):
         return parse_target(given)
     if given is not None:
         kind = with_article(type(given).__name__)
         raise ConfigError(f"target is {kind}: write it as text, host:port")
+    settings = load_settings(ClientSection, config=config)
     if not settings.target:
         raise ConfigError(
             "the client has no target: pass one, such as host:port or center://host:8899, or set"

@@ -229,7 +229,8 @@ def _from_ini(kind: type[Settings], ini: IniFile) -> tuple[dict[str, object], di
                 raise ConfigError(f"{ini.path}:{value.line}: {exc}") from exc
     own = ini.sections.get(kind.SECTION, {})
     places = {key: f"{ini.path}:{value.line}" for key, value in own.items()}
-    return found.get(kind.SECTION, {}), places
+    parsed = found.get(kind.SECTION, {})
+    return {key: each for key, each in parsed.items() if key in rules_of(kind)}, places
 
 
 _checked: set[tuple[str, str]] = set()

@@ -172,7 +172,9 @@ class ServerSettings(Settings):
         0.005, "an inline handler that runs longer than this is logged"
     )
     slow_call_s: float = rules.span(0.1, "a call that takes longer than this is shown at /rpcz")
-    monitor_pages: bool = rules.setting(True, "serve /status, /connections, /rpcz and /metrics")
+    monitor_pages: bool = rules.setting(
+        True, "serve /status, /connections, /rpcz, /metrics and /docs"
+    )
     log_calls: bool = rules.setting(
         False, "log a line for each request and each reply (logger libevrpc.calls.server)"
     )
@@ -496,11 +498,6 @@ class ClientSettings(Settings):
     )
     decoded_bytes_max: int = rules.decoded_bytes()
     edition: str = rules.edition()
-    target: str = rules.setting(
-        "",
-        "where a client that is given no target finds its servers, such as `center://host:8899`."
-        " The variable LIBEVRPC_TARGET sets it too",
-    )
 
     def check_together(self) -> None:
         """See `Settings.check_together`. Not for users."""
@@ -526,6 +523,20 @@ class ClientSettings(Settings):
             plain = self.compress != "snappy" and not self.checksum
             text = "wire = grpc: has neither snappy nor a checksum"
         require(plain or self.wire == "prpc", text, "wire", "compress", "checksum")
+
+
+@dataclass(frozen=True, slots=True)
+class ClientSection(ClientSettings):
+    """All of the section `[client]`.
+
+    `ClientSettings` lacks the target, since programs write `RpcClient(target, **asdict(settings))`.
+    """
+
+    target: str = rules.setting(
+        "",
+        "where a client that is given no target finds its servers, such as `center://host:8899`."
+        " The variable LIBEVRPC_TARGET sets it too",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -819,7 +830,7 @@ KINDS: Mapping[str, type[Settings]] = {
     kind.SECTION: kind
     for kind in (
         ServerSettings,
-        ClientSettings,
+        ClientSection,
         CenterSettings,
         AgentSettings,
         RoutesSettings,

@@ -51,7 +51,7 @@ class ServerArguments(TypedDict, total=False):
     slow_call_s: float | None
     """A call that takes longer than this is shown at /rpcz."""
     monitor_pages: bool | None
-    """Serve /status, /connections, /rpcz and /metrics."""
+    """Serve /status, /connections, /rpcz, /metrics and /docs."""
     log_calls: bool | None
     """Log a line for each request and each reply (logger libevrpc.calls.server)."""
     switch_interval_s: float | None
@@ -209,5 +209,3 @@ class ClientArguments(TypedDict, total=False):
     """Maximum memory that the values of one received message of a typed service may take."""
     edition: str | None
     """Set of rules and defaults. A new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
-    target: str | None
-    """Where a client that is given no target finds its servers, such as `center://host:8899`. The variable LIBEVRPC_TARGET sets it too."""

@@ -33,7 +33,7 @@ SPANS = {SPAN_MAX_S: "a week", CENTER_SPAN_MAX_S: "an hour"}
 WIDTH = 98
 NAMED = {
     "server": "listen threads workers client_timeout_s registry advertise processes",
-    "client": "wire balancer timeout_s",
+    "client": "target wire balancer timeout_s",
 }
 """Settings that have a parameter of their own."""
 

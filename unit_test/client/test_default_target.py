@@ -1,7 +1,7 @@
 """A client without a target reads it from the environment or the ini file."""
 
+import copy
 import dataclasses
-import pickle
 
 import pytest
 
@@ -30,10 +30,10 @@ def test_the_argument_wins_over_the_variables_and_those_over_the_file(tmp_path, 
         assert (reached(), reached(None)) == ("b", "b")
         assert (reached(a.address), reached(target=a.address)) == ("a", "a")
         assert reached(a.address, **dataclasses.asdict(aio.RpcClient().settings)) == "a"
-        copy = pickle.dumps(RpcClient())
+        earlier = RpcClient()
         monkeypatch.setenv("LIBEVRPC_CLIENT_TARGET", a.address)
         assert reached() == "a"
-        with pickle.loads(copy) as client:
+        with copy.copy(earlier) as client:
             assert client.call("Place.name") == "b"
 
 
