@@ -63,8 +63,8 @@ class Program:
 
 @pytest.fixture
 def start(tmp_path):
-    def start(*words, command=("-m", "libevrpc.cli", "serve")):
-        programs.append(Program(tmp_path, [*command, *words]))
+    def start(*words, command=("-m", "libevrpc.cli", "serve"), folder=tmp_path):
+        programs.append(Program(folder, [*command, *words]))
         return programs[-1]
 
     programs = []
@@ -247,6 +247,34 @@ def test_a_slow_collector_does_not_make_a_child_unreachable(start, tmp_path):
     call(program.address, "Work.pid")
     found = samples(program.address)
     assert (found["server_ready",], found["server_calls_total", "pid", "Work"]) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("line", "edition", "has_init", "name"),
+    [
+        ("from .sibling import VALUE", "0.3", True, "outer.inner.member"),
+        ("from .sibling import VALUE", "0.3", False, "inner.member"),
+        ("from outer.inner.sibling import VALUE", "0.4", True, "outer.inner.member"),
+        ("from outer.inner.sibling import VALUE", "0.3", True, "member"),
+        ("try: from . import sibling\nexcept ImportError: import sibling", "0.3", True, "member"),
+    ],
+)
+def test_a_file_inside_a_package_is_served(
+    serve, tmp_path, monkeypatch, line, edition, has_init, name
+):
+    (folder := tmp_path / "src" / "outer" / "inner").mkdir(parents=True)
+    for each in (folder, folder.parent) if has_init else ():
+        (each / "__init__.py").touch()
+    (folder / "sibling.py").write_text("VALUE = 1")
+    (folder / "member.py").write_text(f"{line}\nclass Member:\n    def get(self): ...")
+    monkeypatch.setenv("LIBEVRPC_EDITION", edition)
+    try:
+        assert isinstance(serve("src/outer/inner/member.py:Member"), RpcServer)
+        assert [each for each in sys.modules if each.rpartition(".")[2] == "member"] == [name]
+    finally:
+        for each in list(sys.modules):
+            if each.partition(".")[0] in ("outer", "inner", "member", "sibling"):
+                del sys.modules[each]
 
 
 def test_a_file_is_not_taken_for_another_module(serve, tmp_path):

@@ -379,6 +379,32 @@ def test_broken_code_holds_up_a_restart_until_it_is_mended(serve, tmp_path):
         wait_until(lambda: "all processes are replaced" in program.log, RESTART_S)
 
 
+@pytest.mark.slow
+def test_restarts_follow_a_link_to_the_next_release(tmp_path, monkeypatch, start):  # noqa: F811
+    def deploy(version):
+        (release := tmp_path / str(version)).mkdir()
+        shutil.copy(Path(__file__).with_name("served_model.py"), release / "model.py")
+        (release / "setup").write_text(f"VERSION = {version}")
+        (tmp_path / "next").symlink_to(release)
+        (tmp_path / "next").replace(current)
+
+    def versions():
+        with contextlib.suppress(RpcError, OSError):
+            return sorted(each[2] for each in ask_each(program, "Model.who"))
+
+    current = tmp_path / "current"
+    deploy(1)
+    monkeypatch.setenv("PWD", str(current))
+    words = "model:Model", *ANY_PORT, "--processes", "2", "--edition", "0.4"
+    program = start(*words, folder=current).listening()
+    deploy(2)
+    psutil.Process(program.process.pid).children()[0].kill()
+    wait_until(lambda: versions() == [1, 2], RESTART_S)
+    deploy(3)
+    program.process.send_signal(signal.SIGHUP)
+    wait_until(lambda: versions() == [3, 3], RESTART_S)
+
+
 def test_a_handler_of_the_program_keeps_sighup(serve):
     setup = "import signal; signal.signal(signal.SIGHUP, lambda *_: Path('own-1').touch())"
     program = serve(setup=setup).listening()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import select
@@ -46,6 +47,18 @@ def _child_ids() -> set[int]:
     return {each.pid for each in psutil.Process().children()}
 
 
+def _logical_folder() -> str:
+    """Return the working folder as the shell has named it, with its links, like `pwd -L` (POSIX).
+
+    A deploy that points such a link at a new release thereby chooses the code of later children.
+    """
+    named = os.environ.get("PWD", "")
+    with contextlib.suppress(OSError):
+        if os.path.isabs(named) and os.path.samefile(named, os.curdir):
+            return named
+    return os.getcwd()
+
+
 @dataclass(frozen=True, slots=True)
 class Command:
     """How this program was started. Make it before the service is imported, which may change it.
@@ -55,7 +68,7 @@ class Command:
     """
 
     words: list[str] = field(default_factory=lambda: [sys.executable, *sys.orig_argv[1:]])
-    folder: str = field(default_factory=os.getcwd)
+    folder: str = field(default_factory=_logical_folder)
     environment: dict[str, str] = field(default_factory=lambda: dict(os.environ))
     descriptors: set[int] = field(default_factory=open_descriptors)
     children: set[int] = field(default_factory=_child_ids)
