@@ -8,7 +8,7 @@ import threading
 import grpc
 import pytest
 
-from libevrpc import Errno, RpcError, StatusCode
+from libevrpc import Errno, RpcError, RpcServer, StatusCode
 from unit_test.contract.ways import (
     MESSAGES,
     OFF_THE_LOOP,
@@ -237,6 +237,21 @@ def test_an_unknown_method_is_refused(way):
             )
     finally:
         way.site.add_services()
+
+
+@over(WITH_STREAMS, ["Worker", "AsyncStream"])
+def test_a_call_goes_elsewhere_if_its_server_lacks_the_method(way):
+    class Older:
+        def other(self): ...
+
+    older = RpcServer("127.0.0.1:0", tls_cert_file=way.site.server.settings.tls_cert_file)
+    older.add_object(Older(), "Values")
+    with older, way.site.counting(calls=1):
+        target = f"list://{older.address},{way.site.address}"
+        with way.site.new_client(way.protocol, target, balancer="round_robin") as client:
+            call = client.stream if "Stream" in way.handler else client.call
+            assert "".join(call(f"Values.{way.handler}", "hi")) == "hi"
+        assert older.statistics().refused == 1
 
 
 @over(WITH_STREAMS, ["Worker", "Async"])

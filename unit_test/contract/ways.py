@@ -169,8 +169,9 @@ class Site(contextlib.ExitStack):
             self._clients[protocol] = self.enter_context(self.new_client(protocol))
         return self._clients[protocol]
 
-    def new_client(self, protocol, **settings):
-        return RpcClient(self.address, wire=protocol, codec="json", **self._settings | settings)
+    def new_client(self, protocol, target=None, **settings):
+        target = target or self.address
+        return RpcClient(target, wire=protocol, codec="json", **self._settings | settings)
 
     def async_client(self, protocol):
         return aio.RpcClient(self.address, wire=protocol, codec="json", **self._settings)
