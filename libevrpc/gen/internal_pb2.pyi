@@ -29,10 +29,12 @@ class CancelResponse(_message.Message):
     def __init__(self, found: _Optional[bool] = ...) -> None: ...
 
 class DescribeRequest(_message.Message):
-    __slots__ = ("service",)
+    __slots__ = ("service", "with_interfaces")
     SERVICE_FIELD_NUMBER: _ClassVar[int]
+    WITH_INTERFACES_FIELD_NUMBER: _ClassVar[int]
     service: str
-    def __init__(self, service: _Optional[str] = ...) -> None: ...
+    with_interfaces: bool
+    def __init__(self, service: _Optional[str] = ..., with_interfaces: _Optional[bool] = ...) -> None: ...
 
 class DescribeResponse(_message.Message):
     __slots__ = ("services", "files", "not_ready")
@@ -81,20 +83,22 @@ class SteerResponse(_message.Message):
     def __init__(self, drained: _Optional[bool] = ..., weight: _Optional[float] = ..., share_percent: _Optional[float] = ..., weight_adapts: _Optional[bool] = ..., stored: _Optional[bool] = ..., in_flight: _Optional[int] = ..., calls: _Optional[int] = ..., processes: _Optional[int] = ..., application_ready: _Optional[bool] = ..., unfinished: _Optional[int] = ...) -> None: ...
 
 class ServiceDescription(_message.Message):
-    __slots__ = ("name", "methods", "plain", "typed", "doc", "types")
+    __slots__ = ("name", "methods", "plain", "typed", "doc", "types", "interface")
     NAME_FIELD_NUMBER: _ClassVar[int]
     METHODS_FIELD_NUMBER: _ClassVar[int]
     PLAIN_FIELD_NUMBER: _ClassVar[int]
     TYPED_FIELD_NUMBER: _ClassVar[int]
     DOC_FIELD_NUMBER: _ClassVar[int]
     TYPES_FIELD_NUMBER: _ClassVar[int]
+    INTERFACE_FIELD_NUMBER: _ClassVar[int]
     name: str
     methods: _containers.RepeatedCompositeFieldContainer[MethodDescription]
     plain: bool
     typed: bool
     doc: str
     types: _containers.RepeatedCompositeFieldContainer[TypeDescription]
-    def __init__(self, name: _Optional[str] = ..., methods: _Optional[_Iterable[_Union[MethodDescription, _Mapping]]] = ..., plain: _Optional[bool] = ..., typed: _Optional[bool] = ..., doc: _Optional[str] = ..., types: _Optional[_Iterable[_Union[TypeDescription, _Mapping]]] = ...) -> None: ...
+    interface: str
+    def __init__(self, name: _Optional[str] = ..., methods: _Optional[_Iterable[_Union[MethodDescription, _Mapping]]] = ..., plain: _Optional[bool] = ..., typed: _Optional[bool] = ..., doc: _Optional[str] = ..., types: _Optional[_Iterable[_Union[TypeDescription, _Mapping]]] = ..., interface: _Optional[str] = ...) -> None: ...
 
 class TypeDescription(_message.Message):
     __slots__ = ("name", "definition")

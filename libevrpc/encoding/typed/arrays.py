@@ -27,6 +27,12 @@ _DIMENSIONS_MAX = 64
 """As in numpy 2 (NPY_MAXDIMS)."""
 _CODE_POINT_MAX = 0x10FFFF
 _USUAL_ITEMS = {"b": "bool", "i": "int64", "u": "uint64", "f": "float64", "c": "complex128"}
+_NAMES = (
+    *("bool", "int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64"),
+    *("float16", "float32", "float64", "complex64", "complex128"),
+    *("datetime64", "timedelta64", "bytes", "str"),
+)
+"""The dtypes that `_DTYPE` matches."""
 
 SCHEMA = {
     "description": "A numpy array. `data` has its items in C order.",
@@ -168,9 +174,20 @@ def _check_hint(hint: Hint, dtype: Dtype, dimensions: int) -> None:
     if items and not any(numpy.issubdtype(dtype, each) for each in items):
         names = " or ".join(each.__name__ for each in items)
         raise ValueError(f"Expected an array of {names}, got one of {dtype}")
+    if (declared := dimensions_of(hint)) and declared != dimensions:
+        raise ValueError(f"Expected an array of {declared} dimensions, got {dimensions}")
+
+
+def dimensions_of(hint: Hint) -> int:
+    """Return the number of dimensions that a hint requires; 0 if it allows any."""
     if len(get_args(hint)) < 2:
-        return
+        return 0
     shape = bare(get_args(hint)[0])
     lengths = get_args(shape) if get_origin(shape) is tuple else ()
-    if lengths and ... not in lengths and len(lengths) != dimensions:
-        raise ValueError(f"Expected an array of {len(lengths)} dimensions, got {dimensions}")
+    return 0 if ... in lengths else len(lengths)
+
+
+def dtypes_of(hint: Hint) -> tuple[str, ...]:
+    """Return the names of the dtypes that a hint allows; none if it allows all."""
+    items = _item_types(hint)
+    return tuple(name for name in _NAMES if any(numpy.issubdtype(name, each) for each in items))

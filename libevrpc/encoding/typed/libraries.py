@@ -24,7 +24,7 @@ ARRAYS: dict[Hint, type] = {
 }
 """The class as which each kind of collection arrives."""
 MAPS = (dict, abc.Mapping, abc.MutableMapping)
-_CONSTRAINTS = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
+CONSTRAINTS = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 _LENGTH_RULES = ("MinLen", "MaxLen", "Len")
 """Classes of the package annotated_types, whose attributes have the names of `msgspec.Meta`."""
 HINT_ERRORS = (TypeError, ValueError, AttributeError, SyntaxError, NotImplementedError)
@@ -70,7 +70,7 @@ def is_for_pydantic(mark: object) -> bool:
 def is_constraint(mark: object) -> bool:
     """Return True for a `msgspec.Meta` that limits values, and does not only describe them."""
     is_meta = isinstance(mark, msgspec.Meta)
-    return is_meta and any(getattr(mark, name) is not None for name in _CONSTRAINTS)
+    return is_meta and any(getattr(mark, name) is not None for name in CONSTRAINTS)
 
 
 def length_limits(marks: tuple[Any, ...]) -> dict[str, Any] | None:

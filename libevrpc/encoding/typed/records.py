@@ -218,6 +218,11 @@ class Record:
         return any(each.info.mode != "after" for each in validators)
 
     @property
+    def model_validator_count(self) -> int:
+        """How many validators see the whole model."""
+        return len(self._decorated("model_validators"))
+
+    @property
     def has_model_serializer(self) -> bool:
         """Whether a method writes the whole model."""
         return bool(self._decorated("model_serializers"))

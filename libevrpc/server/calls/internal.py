@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import TYPE_CHECKING, NoReturn, Protocol
 
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
@@ -100,18 +101,24 @@ def internal_entries(
     """
     commands = SerialThread("libevrpc-commands")
 
+    def later(answer: Callable[[], object]) -> BlockingAnswer:
+        if commands.waiting >= _COMMANDS_WAITING_MAX:
+            raise RpcError.from_errno(Errno.LIMIT, "too many commands wait")
+        return lambda send: commands.run(lambda: send(answer()))
+
     def describe(
         request: internal_pb2.DescribeRequest, peer: Peer
-    ) -> internal_pb2.DescribeResponse:
-        response = _describe(offers(), request.service)
+    ) -> internal_pb2.DescribeResponse | BlockingAnswer:
+        served = offers()
+        response = _describe(served, request.service)
         response.not_ready = not_ready()
+        if request.with_interfaces and any(each.typed for each in response.services):
+            return later(partial(_with_interfaces, response, dict(served)))
         return response
 
     def command(request: internal_pb2.SteerRequest, peer: Peer) -> BlockingAnswer:
         who = f"{_admin_among(peer.credentials.names, admins)} at {peer.peer}"
-        if commands.waiting >= _COMMANDS_WAITING_MAX:
-            raise RpcError.from_errno(Errno.LIMIT, "too many commands wait")
-        return lambda send: commands.run(lambda: send(outcome_of(steer, request, who)))
+        return later(partial(outcome_of, steer, request, who))
 
     descriptor = internal_pb2.DESCRIPTOR.services_by_name["Internal"]
     assert descriptor.full_name == INTERNAL_SERVICE
@@ -190,6 +197,21 @@ def types_of(method: MethodDescriptor) -> tuple[str, str]:
         "stream " * method.client_streaming + method.input_type.full_name,
         "stream " * method.server_streaming + method.output_type.full_name,
     )
+
+
+def whole_description(offers: dict[str, Offer]) -> internal_pb2.DescribeResponse:
+    """Return what a server with these services answers when it is asked for all interfaces."""
+    return _with_interfaces(_describe(offers, ""), offers)
+
+
+def _with_interfaces(
+    response: internal_pb2.DescribeResponse, offers: dict[str, Offer]
+) -> internal_pb2.DescribeResponse:
+    for described in response.services:
+        offer = offers[described.name]
+        if isinstance(offer, ObjectOffer) and offer.interface:
+            described.interface = offer.interface()
+    return response
 
 
 def _describe(offers: dict[str, Offer], wanted: str) -> internal_pb2.DescribeResponse:

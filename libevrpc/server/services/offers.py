@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -16,10 +17,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ObjectOffer:
-    """A service without a .proto; only a typed one has a `contract`. Immutable once served."""
+    """A service without a .proto; only a typed one has a `contract`. Immutable once served.
+
+    Attributes:
+        interface: returns the field of that name of its description. The first call takes a while.
+    """
 
     description: ServiceDescription
     contract: Contract | None = None
+    interface: Callable[[], str] | None = None
 
     @classmethod
     def empty(cls, name: str, contract: Contract | None = None) -> ObjectOffer:

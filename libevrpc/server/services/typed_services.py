@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 import json
-import logging
-from collections.abc import AsyncIterator, Callable, Iterator
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import cache, partial
 from typing import Any
 
 from libevrpc.call.contract import Arguments, Contract, MethodContract, stream_kind
@@ -14,14 +14,16 @@ from libevrpc.call.interception import is_async, is_generator
 from libevrpc.encoding.hints import hint_or, is_batched, shown, signature_of
 from libevrpc.encoding.typed.definitions import definition, definitions_in, example_of
 from libevrpc.errors import Errno, RpcError, UsageError
+from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.engine import ObjectShape
 from libevrpc.server.executors.batches import with_batcher
 from libevrpc.server.services.decorated import Function, is_inline, served_method
 from libevrpc.server.services.handlers import has_no_body
 from libevrpc.server.services.methods import MethodEntry
 from libevrpc.server.services.offers import ObjectOffer
+from libevrpc.server.services.services import refuse_unimplemented
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def typed_service(
@@ -54,7 +56,7 @@ def typed_service(
     errors = contract.errors.in_edition(edition)
     for key, declaration in contract.methods.items():
         method = declaration.for_owner(decoded_bytes_max, edition)
-        function = functions[key] or partial(_unimplemented, f"{name}.{key}")
+        function = functions[key] or partial(refuse_unimplemented, f"{name}.{key}")
         try:
             entry = _entry(name, method, function, key in inline or is_inline(function))
         except TypeError as exc:
@@ -63,10 +65,36 @@ def typed_service(
         entry.declared = errors.sent
         entry.declared_kinds = tuple(errors.by_class)
         entries.append(entry)
-    return _offer(name, contract), entries
+    return _offer(name, contract, functions), entries
 
 
-def _offer(name: str, contract: Contract) -> ObjectOffer:
+def offer_of_class(kind: type, contract: Contract) -> ObjectOffer:
+    """Describe a service as an object of a class would serve it, without making that object."""
+    functions: dict[str, Function | None] = {}
+    for name, method in contract.methods.items():
+        found: Any = inspect.getattr_static(kind, name)
+        function = getattr(found, "__func__", found)
+        is_inherited = function is method.function and kind is not contract.kind
+        functions[name] = None if is_inherited and has_no_body(function) else function
+    if not any(functions.values()):  # It is a declaration too.
+        functions = {name: method.function for name, method in contract.methods.items()}
+    return _offer(contract.name, contract, functions)
+
+
+def _interface(name: str, contract: Contract, functions: Mapping[str, Function | None]) -> str:
+    """Return the interface of a service as JSON; empty if it cannot be described."""
+    # These are imported here, so that they do not delay the start of a server.
+    from libevrpc.call.interface.describing import describe_contract
+    from libevrpc.call.interface.format import write_interface
+
+    try:
+        return json.dumps(write_interface([describe_contract(name, contract, functions)]))
+    except Exception:  # It runs code of the program, such as the `__repr__` of a default.
+        log.exception("interface cannot be described service=%s", name)
+        return ""
+
+
+def _offer(name: str, contract: Contract, functions: Mapping[str, Function | None]) -> ObjectOffer:
     """Describe a service. Other objects show no docstrings: those were not written for callers."""
     offer, indexes = ObjectOffer.empty(name, contract), dict[tuple[str, str], int]()
     errors: list[tuple[str, str]] = []
@@ -82,7 +110,7 @@ def _offer(name: str, contract: Contract) -> ObjectOffer:
     offer.description.doc = contract.doc
     for type_name, text in indexes:
         offer.description.types.add(name=type_name, definition=text)
-    return offer
+    return replace(offer, interface=cache(partial(_interface, name, contract, functions)))
 
 
 def _implementation(target: object, contract: Contract, name: str) -> Function | None:
@@ -96,10 +124,6 @@ def _implementation(target: object, contract: Contract, name: str) -> Function |
         is_same = inspect.unwrap(function) is inspect.unwrap(declared)
         inherited |= is_same and inspect.getattr_static(type(target), name, None) is declared
     return None if inherited and has_no_body(declared) else function
-
-
-def _unimplemented(label: str, /, *positional: Any, **keywords: Any) -> Any:
-    raise RpcError.from_errno(Errno.NO_METHOD, f"{label} is not implemented here")
 
 
 def _entry(service: str, method: MethodContract, function: Function, inline: bool) -> MethodEntry:

@@ -1,0 +1,37 @@
+"""Decides whether the values that keep to one set of constraints also keep to another."""
+
+from __future__ import annotations
+
+from typing import Any
+
+_BOUNDS = {
+    **dict.fromkeys(("gt", "ge"), (("gt", "ge"), 1)),
+    **dict.fromkeys(("lt", "le"), (("lt", "le"), -1)),
+    "min_length": (("min_length",), 1),
+    "max_length": (("max_length",), -1),
+    "max_digits": (("max_digits",), -1),
+    "decimal_places": (("decimal_places",), -1),
+}
+"""For each bound: those that can imply it, and 1 if a higher number is stricter, else -1."""
+_EXCLUSIVE = ("gt", "lt")
+_ONLY_REFUSE = frozenset({*_BOUNDS, "multiple_of", "pattern", "tz", "strict", "dimensions"})
+"""A receiver may drop these. Any other limit may also change a value or its form."""
+
+
+def keeps_to(sent: dict[str, Any], read: dict[str, Any]) -> bool:
+    """Return True if the limits of a receiver leave all that a sender's limits allow as it is."""
+    if not _ONLY_REFUSE.issuperset(sent.keys() - read.keys()):
+        return False
+    return all(_is_implied(name, limit, sent) for name, limit in read.items())
+
+
+def _is_implied(name: str, limit: Any, sent: dict[str, Any]) -> bool:
+    if name in sent and sent[name] == limit:
+        return True
+    names, sign = _BOUNDS.get(name, ((), 0))
+    for own in map(sent.get, names):
+        if not (isinstance(own, int | float) and isinstance(limit, int | float)):
+            continue
+        if sign * own > sign * limit or (own == limit and name not in _EXCLUSIVE):
+            return True
+    return False
