@@ -371,7 +371,9 @@ def _within(where: Where, field: Field, key: str = "") -> Where:
 
 
 def _is_tag(field: Field) -> bool:
-    return field.type.kind == "literal" and len(field.type.values) == 1
+    """Return True for a field that has the same value in all objects, and is never absent."""
+    values = field.type.values if field.type.kind == "literal" else ()
+    return len(values) == 1 and (field.required or field.default == values[0])
 
 
 def _is_added_tag(field: Field) -> bool:

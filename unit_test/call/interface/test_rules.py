@@ -64,6 +64,7 @@ TYPES = [
     ("--", "<<tuple[int, str] ~ T>>", "class T(NamedTuple): x: int; y: str"),
     ("S?", "<<tuple[int, int] ~ list[int]>>", ""),
     ("SB", "T", "class T(TypedDict): x: <<int ~ NotRequired[int]>>"),
+    ("BB", "T", "class T(TypedDict): <<force ~ forced>>: NotRequired[Literal[True]]"),
     ("??", "<<T ~ dict[str, int]>>", "class T(TypedDict): x: int"),
     ("?-", "T", "@dataclass\nclass T: x: int<< = 0 ~ >>"),
     ("BS", "T", "@dataclass\nclass T: x: int = <<None ~ 1>>"),
