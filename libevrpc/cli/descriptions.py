@@ -19,17 +19,20 @@ from libevrpc.gen import internal_pb2
 _INTERNAL = internal_pb2.DESCRIPTOR.services_by_name["Internal"]
 
 
-def describe(client: RpcClient, service: str = "") -> internal_pb2.DescribeResponse:
+def describe(
+    client: RpcClient, service: str = "", *, with_interfaces: bool = False
+) -> internal_pb2.DescribeResponse:
     """Return the server's description of one service, or of all.
 
     Args:
         client: of the server.
         service: full or short name; empty: all.
+        with_interfaces: also ask for what `breaking` compares, which the server must compute.
 
     Raises:
         RpcError: the server did not answer, has no such service, or does not describe any.
     """
-    request = internal_pb2.DescribeRequest(service=service)
+    request = internal_pb2.DescribeRequest(service=service, with_interfaces=with_interfaces)
     internal = client.stub(_INTERNAL)
     try:
         response: internal_pb2.DescribeResponse = internal.Describe(request, idempotent=True)

@@ -32,7 +32,7 @@ Run = Callable[..., Outcome]
 def run(capsys: pytest.CaptureFixture[str]) -> Run:
     """Give a function that runs the program; every error must be one line.
 
-    What `status --check` or `health` finds is its answer, on standard output.
+    What `status --check`, `health` or `breaking` finds is its answer, on standard output.
     """
 
     def with_words(*words: str) -> Outcome:
@@ -40,7 +40,7 @@ def run(capsys: pytest.CaptureFixture[str]) -> Run:
         out, err = capsys.readouterr()
         assert "Traceback" not in err
         answered = status == 0 or "--json" in words or (status == 1 and "--check" in words)
-        answered |= words[:1] == ("health",) and bool(out)
+        answered |= words[:1] in (("health",), ("breaking",)) and bool(out)
         assert len(err.splitlines()) == (0 if answered else 1)
         return Outcome(status, out, err.strip())
 

@@ -9,16 +9,16 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from libevrpc import RpcClient
+from libevrpc.call.interface.format import write_interface
 from libevrpc.cli.arguments import add_client_arguments, add_target
-from libevrpc.cli.descriptions import describe, named
-from libevrpc.cli.lookup import find_servers
+from libevrpc.cli.declarations import names_object
+from libevrpc.cli.descriptions import named
 from libevrpc.cli.output import ExitStatus, print_json, print_line
 from libevrpc.cli.schema import Schema
-from libevrpc.cli.survey import ask_all
+from libevrpc.cli.versions import INTERFACE_KEY, Survey, shown_groups, survey
 from libevrpc.encoding.values import load_json
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
-from libevrpc.gen.internal_pb2 import DescribeResponse, MethodDescription, ServiceDescription
+from libevrpc.gen.internal_pb2 import MethodDescription, ServiceDescription
 from libevrpc.registry.base import list_services
 from libevrpc.registry.targets import parse_target
 
@@ -33,6 +33,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         " (default: all services)",
     )
     add_client_arguments(parser)
+    parser.epilog = (
+        "For typed services, the target may also be MODULE:NAME or FILE.py:NAME. The command"
+        f" `breaking` reads the output of --json. {parser.epilog}"
+    )
 
 
 def run(given: argparse.Namespace) -> ExitStatus:
@@ -41,20 +45,58 @@ def run(given: argparse.Namespace) -> ExitStatus:
     Raises:
         EvrpcError: no server describes itself, or the name is unknown or ambiguous.
     """
-    target = parse_target(given.target)
+    is_declared = names_object(given.target)
+    found = survey(given.target, given)
+    _warn(found)
     services: dict[str, ServiceDescription] = {}
     known: dict[str, Schema] = {}
     types: dict[str, str] = {}  # of typed services
-    for response in _responses(find_servers(target, target.service, given), given):
-        schema = Schema(response.files)
+    schemas: dict[int, Schema] = {}
+    for first, *_ in found.versions.values():
+        if id(first.response) not in schemas:
+            schemas[id(first.response)] = Schema(first.response.files)
+        schema, each = schemas[id(first.response)], first.described
         known = dict.fromkeys(schema.parts, schema) | known
-        for each in response.services:
-            services[each.name] = each
-            methods = (f"{each.name}.{method.name}" for method in each.methods)
-            known |= dict.fromkeys((each.name, *methods), schema)
-            types |= {kind.name: kind.definition for kind in each.types}
-    wanted = given.name or target.service
+        services[each.name] = each
+        methods = (f"{each.name}.{method.name}" for method in each.methods)
+        known |= dict.fromkeys((each.name, *methods), schema)
+        types |= {kind.name: kind.definition for kind in each.types}
+    wanted = given.name or ("" if is_declared else parse_target(given.target).service)
     names = [_choose(wanted, list(types | known))] if wanted else list(services)
+    lines, examples = _text_of(names, services, known, types)
+    if given.json:
+        owners = {name if name in services else name.rpartition(".")[0] for name in names}
+        fields: dict[str, Any] = {"names": names, "text": "\n".join(lines), "examples": examples}
+        fields["disagreements"] = found.disagreements()
+        fields[INTERFACE_KEY] = write_interface(found.interfaces(owners & services.keys()))
+        # The description of a module is made to be kept in a repository, so it has many lines.
+        print_json(fields, as_json=not is_declared)
+        return ExitStatus.OK
+    for called, request in examples.items():
+        words = ["HOST:PORT" if is_declared else given.target, called, "-d", json.dumps(request)]
+        lines += ["", f"// libevrpc call {shlex.join(words)}"]
+    for line in lines:
+        print_line(line)
+    return ExitStatus.OK
+
+
+def _warn(found: Survey) -> None:
+    """Say which servers have not answered, and which services have several versions."""
+    if found.failure:
+        print_line(f"libevrpc: {found.failure.text}", sys.stderr)
+    for name, groups in found.disagreements().items():
+        shown = found.versions[name][0].addresses[0]
+        text = f"the servers of {name} disagree: {shown_groups(groups)}. This shows that of {shown}"
+        print_line(f"libevrpc: {text}; `libevrpc breaking` compares two servers", sys.stderr)
+
+
+def _text_of(
+    names: list[str],
+    services: dict[str, ServiceDescription],
+    known: dict[str, Schema],
+    types: dict[str, str],
+) -> tuple[list[str], dict[str, Any]]:
+    """Return the lines that define these names, and a request for each method among them."""
     blocks: list[tuple[str, ...]] = []
     examples: dict[str, Any] = {}
     for name in names:
@@ -77,16 +119,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
         for method in chosen:
             if not method.input_type.startswith("stream "):
                 examples[f"{owner.name}/{method.name}"] = schema.example(method.input_type)
-    lines = [line for block in dict.fromkeys(blocks) for line in ("", *block)][1:]
-    if given.json:
-        print_json({"names": names, "text": "\n".join(lines), "examples": examples})
-        return ExitStatus.OK
-    for called, request in examples.items():
-        words = [given.target, called, "-d", json.dumps(request)]
-        lines += ["", f"// libevrpc call {shlex.join(words)}"]
-    for line in lines:
-        print_line(line)
-    return ExitStatus.OK
+    return [line for block in dict.fromkeys(blocks) for line in ("", *block)][1:], examples
 
 
 def _typed_blocks(
@@ -113,29 +146,6 @@ def _example(method: MethodDescription) -> Any:
     except ValueError:
         text = f"the server's description of {method.name} is damaged"
         raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
-
-
-def _responses(addresses: list[str], given: argparse.Namespace) -> list[DescribeResponse]:
-    """Return the distinct descriptions. All servers are asked: no registry knows messages."""
-    distinct: dict[bytes, DescribeResponse] = {}
-
-    def ask(client: RpcClient) -> DescribeResponse:
-        answer = describe(client)  # equal ones are kept once: there may be 10,000
-        return distinct.setdefault(answer.SerializeToString(), answer)
-
-    responses: list[DescribeResponse] = []
-    errors: list[RpcError] = []
-    for _, answer, _ in ask_all(addresses, given, ask):
-        if isinstance(answer, RpcError):
-            errors.append(answer)
-        elif answer not in responses:
-            responses.append(answer)
-    if not responses:
-        raise errors[0]
-    if errors:
-        count = f"{len(errors)} of {len(addresses)}"
-        print_line(f"libevrpc: {count} servers not described: {errors[0].text}", sys.stderr)
-    return responses
 
 
 def _choose(wanted: str, known: list[str]) -> str:
