@@ -12,7 +12,7 @@ JOBS   ?= $(if $(findstring not slow,$(SUITE)),4,6)
 PYTHONS ?=
 OTHER_PYTHONS = $(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py))
 
-EXTRAS       = cli,crc,http,metrics,otel,snappy,sql,zk
+EXTRAS       = cli,crc,http,keygen,metrics,otel,snappy,sql,zk
 TEST_EXTRAS  = dev,$(EXTRAS)
 BENCH_EXTRAS = bench,gen,http
 INFERENCE_EXTRAS = embeddings,inference

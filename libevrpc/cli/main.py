@@ -30,10 +30,12 @@ class Command(Protocol):
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "serve": ("serve", "serve a class, an object, or what a function makes"),
+    "dev": ("dev", "run a temporary cluster on this machine, and restart services after edits"),
     "run": ("run", "run a grpcio program, unchanged, on the servers and channels of libevrpc"),
     "call": ("call", "call a method; the request is JSON"),
     "list": ("listing", "list the services and methods of a server or of a cluster"),
     "describe": ("describe", "show a service, method, message, class or enum, and example calls"),
+    "breaking": ("breaking", "compare two versions of typed services, and name what breaks"),
     "health": ("health", "ask every server of a target whether it serves"),
     "bench": ("bench", "measure how fast calls of one method are answered"),
     "status": ("status", "show the state of a cluster: its centers and servers"),
@@ -44,7 +46,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "register": ("register", "keep a server of another language in a registry while it is healthy"),
     "xds": ("xds", "print the bootstrap file with which gRPC's own clients ask the centers"),
     "registry": ("registry", "run an HTTP registry for servers of libevrpc, TinyRPC and gee-rpc"),
-    "keygen": ("keygen", "make the key of a center, or the token of a cluster"),
+    "keygen": ("keygen", "make the certificates, keys and settings of a secured cluster"),
     "gen": ("gen", "write messages, typed clients and service bases for .proto files"),
     "routes": ("routes", "serve, show and change the routes of Lars"),
     "agent": ("lars:AGENT", "run the Lars agent of this host"),

@@ -33,6 +33,8 @@ COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 END = re.compile(r"\(the command ended with (\d+)\)\n")
 NETWORK = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}."
 """Stands for 127.0.0. on all pages, so that no other program has the ports."""
+DEV = re.compile(r"^(\$ libevrpc dev\b)", re.MULTILINE)
+"""This command names no address, so it gets one."""
 WAIT_S = 40.0
 
 
@@ -101,6 +103,7 @@ class Reader:
     def follow(self, text: str) -> None:
         """Do all that a page shows."""
         program = ""
+        text = DEV.sub(r"\1 --listen 127.0.0.1:0", text)
         for block in blocks_of(text.replace("127.0.0.", NETWORK)):
             if block.file_name:
                 path = self.folder / block.file_name

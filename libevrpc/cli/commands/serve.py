@@ -6,11 +6,8 @@ import argparse
 import contextlib
 import logging
 import os
-import signal
-import subprocess
 import sys
 import traceback
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,10 +29,13 @@ from libevrpc.system import system
 if TYPE_CHECKING:
     from libevrpc.server.server import RpcServer
 
-_RELOADER_FD = "--reloader-fd"
+RELOADER_FD = "--reloader-fd"
+IMPORTS_FILE = "--imports-file"
+"""Hidden flags, for a server that is a `Child` and for one whose imports `dev` watches."""
 _EXIT_S = 25.0
 """How long a server may take beyond `drain_s` to stop for a reload, until it is killed."""
 _CHECK_MS = 200
+_LOADING_PACKAGES = "libevrpc.cli", "libevrpc.cli.commands", "importlib"
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 _UNUSED_SECTION = (
     "%s has a section [client], which --config does not pass to the program's clients; to use the"
@@ -53,10 +53,13 @@ _USUAL = {
     "token_file": "file with the tokens that callers must send",
 }
 """The settings that the short help has, each with a text of one line."""
+_NOT_USUAL_FOR_DEV = "listen", "drain_s", "probe_listen", "registry"
 
 
-def add_arguments(parser: argparse.ArgumentParser, shows_all: bool = False) -> None:
-    """Add the command's arguments; unless `shows_all`, its help has only the usual ones."""
+def add_arguments(
+    parser: argparse.ArgumentParser, shows_all: bool = False, is_dev: bool = False
+) -> None:
+    """Add the arguments of `serve` or `dev`; unless `shows_all`, the help has the usual ones."""
     parser.allow_abbrev = False  # a later setting would make an abbreviation ambiguous
     parser.usage = "%(prog)s MODULE:NAME [MODULE:NAME ...] [options]"
     parser.add_argument(
@@ -66,7 +69,8 @@ def add_arguments(parser: argparse.ArgumentParser, shows_all: bool = False) -> N
         help="a class, an object, a factory or an RpcServer, such as shop:Shop or app/shop.py:Shop",
     )
     parser.add_argument("--help-all", action=_HelpAll, nargs=0, help="show all options and exit")
-    parser.add_argument("--reload", action="store_true", help="restart when a Python file changes")
+    reloads = argparse.SUPPRESS if is_dev else "restart when a Python file changes"
+    parser.add_argument("--reload", action="store_true", help=reloads)
     parser.add_argument("--config", metavar="FILE", help="ini file with a section [server]")
     parser.add_argument(
         "--start-method",
@@ -77,7 +81,8 @@ def add_arguments(parser: argparse.ArgumentParser, shows_all: bool = False) -> N
         help="fork, spawn or auto (default; spawn in edition 0.4)",
     )
     parser.set_defaults(chosen_method=None)
-    parser.add_argument(_RELOADER_FD, type=int, help=argparse.SUPPRESS)
+    parser.add_argument(RELOADER_FD, type=int, help=argparse.SUPPRESS)
+    parser.add_argument(IMPORTS_FILE, help=argparse.SUPPRESS)
     add_log_level(parser, is_shown=shows_all)
     add = parser.add_argument
     if shows_all:
@@ -97,7 +102,7 @@ def add_arguments(parser: argparse.ArgumentParser, shows_all: bool = False) -> N
         text = argparse.SUPPRESS
         if shows_all:
             text = f"{rule.about} (default: {shown or 'empty'})".replace("%", "%%")
-        elif name in _USUAL:
+        elif name in _USUAL and not (is_dev and name in _NOT_USUAL_FOR_DEV):
             text = _USUAL[name].format(shown)
         add(f"--{name.replace('_', '-')}", help=text, **kind)
 
@@ -127,12 +132,16 @@ def run(given: argparse.Namespace) -> ExitStatus:
         UsageError: a target or a setting is wrong.
     """
     from libevrpc.cli import serving
+    from libevrpc.cli.children import end_with_pipe
+    from libevrpc.cli.dev.imports import ImportRecorder
     from libevrpc.server.server import RpcServer
 
     def load() -> RpcServer:
         sys.path.insert(0, os.getcwd())
         edition = load_settings(ServerSettings, config=given.config, arguments=arguments).edition
         found = [each for target in given.targets for each in load_objects(target, edition)]
+        if recorder is not None:
+            recorder.record_loaded()
         start_logging(given, _LOG_FORMAT)  # only now, so that a program's own set-up counts
         made.append(_server_for(found, given.config, arguments))
         return made[0]
@@ -143,7 +152,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
         return made[0]
 
     made: list[RpcServer] = []
-    arguments = _settings_in(given)
+    recorder = ImportRecorder(given.imports_file) if given.imports_file else None
+    arguments = settings_in(given)
     if "edition" in arguments:  # It is also for the clients and the server that the program makes.
         os.environ[EDITION_VARIABLE] = arguments["edition"]
     if system.is_linux:
@@ -159,7 +169,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
     if given.config is not None:
         _warn_of_client_section(given.config)
     if given.reloader_fd is not None:
-        _end_with_pipe(given.reloader_fd, lambda: any(server.stopping for server in made))
+        end_with_pipe(given.reloader_fd, lambda: any(server.stopping for server in made))
     try:
         if system.is_linux:
             has_settings = bool(_server_flags(given.config, arguments))
@@ -170,9 +180,17 @@ def run(given: argparse.Namespace) -> ExitStatus:
         if serving.explains_itself(exc):
             raise
         # It is the program's own, and `main` would show some kinds without their place.
-        traceback.print_exc()
+        _print_traceback(exc, is_short=recorder is not None)
         return ExitStatus.FAILED
     return ExitStatus.OK
+
+
+def _print_traceback(exc: Exception, is_short: bool) -> None:
+    """Print an exception; if `is_short`, without the frames that lead to the program's import."""
+    trace = exc.__traceback__
+    while is_short and trace and trace.tb_frame.f_globals.get("__package__") in _LOADING_PACKAGES:
+        trace = trace.tb_next
+    traceback.print_exception(type(exc), exc, trace)
 
 
 def _warn_of_client_section(path: str) -> None:
@@ -185,7 +203,7 @@ def _warn_of_client_section(path: str) -> None:
         logging.getLogger(load_settings.__module__).warning(_UNUSED_SECTION, path, CONFIG_VARIABLE)
 
 
-def _settings_in(given: argparse.Namespace) -> dict[str, Any]:
+def settings_in(given: argparse.Namespace) -> dict[str, Any]:
     """Return the settings that flags have set, as arguments of `RpcServer`."""
     found = {}
     for name in rules_of(ServerSettings):
@@ -236,8 +254,11 @@ def _keep_reloading(given: argparse.Namespace, exit_s: float) -> ExitStatus:
         import watchfiles
     except ImportError:
         raise ConfigError("--reload needs watchfiles: pip install 'libevrpc[cli]'") from None
+    from libevrpc.cli.children import Child
     from libevrpc.server.processes.signals import StopSignals
 
+    # Without -B, a file that changes twice within a second could run from its old bytecode.
+    command = [sys.executable, "-B", "-m", "libevrpc.cli", given.words[0], RELOADER_FD]
     files = (Path(each.rpartition(":")[0]) for each in given.targets)
     folders = {Path.cwd(), *(each.resolve().parent for each in files if each.is_file())}
     changes = watchfiles.watch(
@@ -247,7 +268,7 @@ def _keep_reloading(given: argparse.Namespace, exit_s: float) -> ExitStatus:
         yield_on_timeout=True,
         ignore_permission_denied=True,
     )
-    child: _Child | None = None
+    child: Child | None = None
     with (
         StopSignals(lambda: child.abort() if child else None) as signals,
         contextlib.closing(changes),
@@ -260,45 +281,7 @@ def _keep_reloading(given: argparse.Namespace, exit_s: float) -> ExitStatus:
                 child = None
             if signals.received:
                 break
-            child = child or _Child(given.words)
+            child = child or Child(command, given.words[1:])
             if child.process.returncode is None and child.process.poll() is not None:
                 print_line("libevrpc: the server has ended; waiting for a change", sys.stderr)
     return ExitStatus.OK
-
-
-def _end_with_pipe(descriptor: int, is_stopping: Callable[[], bool]) -> None:
-    """Send this process SIGTERM when the pipe of its reloader is closed, unless it stops."""
-
-    def stop() -> None:
-        if not is_stopping():
-            signal.raise_signal(signal.SIGTERM)
-
-    system.call_when_closed(descriptor, stop)
-
-
-class _Child:
-    """A server that stops when its pipe is closed.
-
-    A signal would not do: Ctrl-C reaches the child anyway, and a second signal skips its drain.
-    """
-
-    def __init__(self, words: list[str]) -> None:
-        theirs, self._pipe = system.open_pipe()
-        # Without -B, a file that changes twice within a second could run from its old bytecode.
-        command = [sys.executable, "-B", "-m", "libevrpc.cli", words[0], _RELOADER_FD, str(theirs)]
-        self.process = subprocess.Popen([*command, *words[1:]], **system.inheriting([theirs]))
-        system.close_pipe(theirs)
-
-    def abort(self) -> None:
-        if not system.has_signals:
-            self.process.kill()
-            return
-        for number in (signal.SIGTERM, signal.SIGINT):  # two of one kind might count as one
-            self.process.send_signal(number)
-
-    def stop(self, timeout_s: float) -> None:
-        system.close_pipe(self._pipe)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self.process.wait(timeout_s)
-        self.process.kill()
-        self.process.wait()

@@ -17,6 +17,11 @@ _replaced: dict[StopSignals, dict[signal.Signals, Any]] = {}
 """The handlers that each open block has replaced, the oldest block first."""
 
 
+def has_stop_signal() -> bool:
+    """Return True if an open block of `StopSignals` has received a signal."""
+    return any(each.received for each in list(_replaced))
+
+
 class StopSignals:
     """Handles SIGTERM, SIGINT and Windows' Ctrl-Break within a `with` block. Main thread only.
 

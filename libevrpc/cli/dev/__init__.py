@@ -1,0 +1,1 @@
+"""The parts of `libevrpc dev`, which runs a center and one `libevrpc serve` for each service."""

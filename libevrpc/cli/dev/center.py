@@ -1,0 +1,94 @@
+"""`TemporaryCenter`: the only center of a cluster that lives as long as `libevrpc dev`."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+from libevrpc import RpcClient
+from libevrpc.cli.children import Child
+from libevrpc.cli.dev.log import CENTER_LABEL, LabelledLog, read_lines
+from libevrpc.cli.dev.ports import free_port
+from libevrpc.config.loading import INTERNAL, PREFIX
+from libevrpc.errors import ConfigError, RpcError
+from libevrpc.gen import center_pb2
+from libevrpc.net.addresses import format_address
+
+USUAL_PORT = 8899
+_TRIES_MAX = 3
+"""Another program may take a free port before the center has started."""
+_STOP_S = 2.0
+_CENTER = center_pb2.DESCRIPTOR.services_by_name["Center"]
+
+
+class TemporaryCenter:
+    """Starts a center on a loopback address, with its files in `folder`.
+
+    Attributes:
+        address: of its client port.
+
+    Raises:
+        ConfigError: it cannot start.
+    """
+
+    def __init__(self, host: str, folder: Path, log: LabelledLog) -> None:
+        for _ in range(_TRIES_MAX):
+            port = free_port(host, USUAL_PORT)
+            first_line = self._start(host, port, folder, log)
+            if " listening on " in first_line:
+                break
+            self._child.stop(_STOP_S)
+        else:
+            raise ConfigError(f"the center cannot start: {first_line or 'see its log'}")
+        self.address = format_address(host, port)
+        # The caller's settings, such as those of TLS, are for the services.
+        self._client = RpcClient(self.address, tls="off", token_file="", wire="prpc", **INTERNAL)
+
+    def _start(self, host: str, port: int, folder: Path, log: LabelledLog) -> str:
+        """Start the process, and return its first line."""
+        centers_list = folder / "centers_list"
+        centers_list.write_text(f"1 {host} {free_port(host)} {port}\n")
+        environment = {name: each for name, each in os.environ.items() if not _is_setting(name)}
+        environment[f"{PREFIX}CENTER_SLOW_START_S"] = "0"
+        files = "--centers-list", str(centers_list), "--data-dir", str(folder / "center")
+        self._child = Child(
+            # With -P, a module of the user's is not taken for the package `center`.
+            [sys.executable, "-P", "-m", "center", "--parent-fd"],
+            ["--id", "1", "--new-cluster", "--log-level", "warning", *files],
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
+        process = self._child.process
+        assert process.stdout is not None
+        assert process.stderr is not None
+        read_lines(process.stderr, partial(log.write, CENTER_LABEL))
+        with process.stdout:
+            return str(process.stdout.readline(), errors="replace").strip()
+
+    @property
+    def has_ended(self) -> bool:
+        """True if its process has ended."""
+        return self._child.process.poll() is not None
+
+    def server_states(self) -> list[str]:
+        """Return the state of each registered server; none if the center does not answer."""
+        try:
+            status = self._client.stub(_CENTER).Status(center_pb2.StatusRequest())
+        except RpcError:
+            return []
+        return [each.state for each in status.servers]
+
+    def stop(self) -> None:
+        """End the process."""
+        self._client.close()
+        self._child.stop(_STOP_S)
+
+
+def _is_setting(variable: str) -> bool:
+    """Return True for a variable that could give the center the settings of a real cluster."""
+    return variable.startswith((f"{PREFIX}CENTER_", f"{PREFIX}CONFIG"))

@@ -1,0 +1,129 @@
+"""Find out which files a service has imported, and whether one of them has changed since.
+
+The service appends a line to a file for each import, and `libevrpc dev` reads these lines. It polls
+the files, since notifications do not cross the mounts of containers and virtual machines.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from types import ModuleType
+
+
+def stamp_of(path: str) -> str:
+    """Return a text that changes with each edit of a file; empty if the file is missing."""
+    try:
+        status = os.stat(path)
+    except (OSError, ValueError):
+        return ""
+    return f"{status.st_mtime_ns} {status.st_size}"
+
+
+class ImportRecorder:
+    """Notes the file of each module before it is loaded, so that even a failed import is known.
+
+    It adds itself to `sys.meta_path`, and only asks the finders behind it there. A thread that
+    watched `sys.modules` would miss quick edits, and would keep a server from forking.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        sys.meta_path.insert(0, self)
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        """Return what the other finders find; see `importlib.abc.MetaPathFinder`."""
+        finders = list(sys.meta_path)
+        for finder in finders[finders.index(self) + 1 :]:
+            if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
+                if spec.has_location and spec.origin:
+                    self._record([(spec.origin, spec.cached)])
+                return spec
+        return None
+
+    def record_loaded(self) -> None:
+        """Record all modules, including those that a program has loaded from a path itself."""
+        modules = (each for each in list(sys.modules.values()) if type(each) is ModuleType)
+        files = (vars(each).get("__file__") for each in modules)
+        self._record((each, None) for each in files if isinstance(each, str))
+
+    def _record(self, files: Iterable[tuple[str, str | None]]) -> None:
+        """Append a line for each source file and its bytecode."""
+        rows = ([os.path.abspath(source), stamp_of(source), cached] for source, cached in files)
+        lines = (f"{json.dumps(each)}\n" for each in rows)
+        # The processes of a server share the file, so their lines go in one unbuffered write.
+        with contextlib.suppress(OSError), open(self._path, "ab", buffering=0) as record:
+            record.write("".join(lines).encode())
+
+
+class ImportedFiles:
+    """The files that one service has imported since its last start.
+
+    Args:
+        record: the file that its `ImportRecorder` writes.
+        folders: where its own module may lie.
+    """
+
+    def __init__(self, record: Path, folders: Iterable[str]) -> None:
+        self.record = record
+        self._read_bytes = 0
+        self._stamps: dict[str, str] = {}
+        self._bytecode: dict[str, str] = {}
+        self._modules: dict[str, set[str]] = {each: set() for each in folders}
+
+    def reset(self) -> None:
+        """Prepare for a start of the service."""
+        for path in self.changed(stamp_of):
+            # Python trusts bytecode whose source has the same size and the same second (PEP 552).
+            with contextlib.suppress(OSError):
+                os.unlink(self._bytecode.get(path) or "")
+        self.record.write_bytes(b"")
+        self._read_bytes = 0
+        self._stamps.clear()
+        self._modules = {folder: _modules_in(folder) for folder in self._modules}
+
+    def changed(self, stamp: Callable[[str], str]) -> list[str]:
+        """Return the files whose stamps are no longer those of their import."""
+        self._read_new_lines()
+        return [path for path, imported in self._stamps.items() if stamp(path) != imported]
+
+    def added(self) -> list[str]:
+        """Return the modules that have appeared beside its files since the start."""
+        return [
+            os.path.join(folder, name)
+            for folder, names in self._modules.items()
+            for name in _modules_in(folder) - names
+        ]
+
+    def _read_new_lines(self) -> None:
+        with contextlib.suppress(FileNotFoundError), self.record.open("rb") as record:
+            record.seek(self._read_bytes)
+            whole_lines, end, _ = record.read().rpartition(b"\n")
+            self._read_bytes += len(whole_lines) + len(end)
+            for line in whole_lines.splitlines():
+                with contextlib.suppress(ValueError):  # A killed process may have cut a line off.
+                    self._add(*json.loads(line))
+
+    def _add(self, path: str, stamp: str, bytecode: str | None) -> None:
+        self._stamps.setdefault(path, stamp)
+        if bytecode and bytecode != path:
+            self._bytecode[path] = bytecode
+        if (folder := os.path.dirname(path)) not in self._modules:
+            self._modules[folder] = _modules_in(folder)
+
+
+def _modules_in(folder: str) -> set[str]:
+    """Return the entries of a folder that could be imported."""
+    try:
+        with os.scandir(folder) as entries:
+            names = {each.name for each in entries if each.name.endswith(".py") or each.is_dir()}
+    except OSError:
+        return set()
+    return {each for each in names if each.removesuffix(".py").isidentifier()} - {"__pycache__"}

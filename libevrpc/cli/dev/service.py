@@ -1,0 +1,146 @@
+"""`Service`: the `libevrpc serve` that `libevrpc dev` runs for a target, again after each edit."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+from libevrpc.cli.children import Child
+from libevrpc.cli.commands.serve import IMPORTS_FILE, RELOADER_FD
+from libevrpc.cli.dev.imports import ImportedFiles
+from libevrpc.cli.dev.log import OWN_LABEL, LabelledLog, read_lines
+from libevrpc.cli.dev.ports import free_port
+from libevrpc.cli.loading import split_target
+from libevrpc.clock import monotonic_s
+from libevrpc.config.loading import PREFIX
+from libevrpc.net.addresses import format_address
+
+_LISTENING = re.compile(r"listening on (\S+?)(?::(\d{1,5}))?")
+_LAST_LINES_S = 0.5
+"""How long the end of a service's output is awaited. Its own children may hold the pipe."""
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """How all services are started.
+
+    Attributes:
+        flags: for `libevrpc serve`.
+        host: where a service listens, on any free port.
+        keeps_port: a restarted service tries its earlier port, so that its pages stay open.
+        docs_url: the page `/docs`, with `{}` for the address; empty if there is none.
+    """
+
+    flags: Sequence[str]
+    environment: Mapping[str, str]
+    host: str
+    keeps_port: bool
+    docs_url: str
+
+
+class Service:
+    """One target, and its present process if it has one.
+
+    Attributes:
+        is_listening: the process has printed that.
+        last_line: of its output, which names the cause if the command was wrong.
+    """
+
+    def __init__(
+        self, target: str, label: str, launch: Launch, log: LabelledLog, record: Path
+    ) -> None:
+        self.label = label
+        self.is_listening = False
+        self.last_line = ""
+        folder = os.path.dirname(os.path.abspath(split_target(target)[0]))
+        self.files = ImportedFiles(record, {os.getcwd(), folder})
+        self._target = target
+        self._launch = launch
+        self._log = log
+        self._port = 0
+        self._child: Child | None = None
+        self._reader: threading.Thread | None = None
+        self._descendants: list[psutil.Process] = []
+
+    @property
+    def is_running(self) -> bool:
+        """True from `start` until `finish`, or until `take_status` has returned a status."""
+        return self._child is not None
+
+    def start(self) -> None:
+        """Start a process."""
+        launch = self._launch
+        self.files.reset()
+        self.is_listening = False
+        port = free_port(launch.host, self._port) if launch.keeps_port and self._port else 0
+        self._child = Child(
+            # With -P, the user's modules are found only once libevrpc has imported its own.
+            [sys.executable, "-P", "-m", "libevrpc.cli", "serve", RELOADER_FD],
+            [IMPORTS_FILE, str(self.files.record), self._target, *launch.flags],
+            env={
+                **launch.environment,
+                f"{PREFIX}SERVER_LISTEN": format_address(launch.host, port),
+            },
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+        )
+        assert self._child.process.stdout is not None
+        self._reader = read_lines(self._child.process.stdout, self._on_line)
+
+    def _on_line(self, line: str) -> None:
+        self.last_line = line
+        if found := _LISTENING.fullmatch(line):
+            self.is_listening = True
+            self._port = int(found[2] or 0) % 65536
+            if self._port and self._launch.docs_url:
+                line += f"; try it at {self._launch.docs_url.format(line.split()[-1])}"
+        self._log.write(self.label, line)
+
+    def take_status(self) -> int | None:
+        """Return the exit status of a process that has ended by itself, once."""
+        if self._child is None or (status := self._child.process.poll()) is None:
+            return None
+        self.finish(0.0)
+        return status
+
+    def abort(self) -> None:
+        """Let a stop end at once. A signal handler may call it."""
+        if (child := self._child) is not None:
+            child.process.kill()
+
+    def ask_to_stop(self) -> None:
+        """Let the process begin its stop."""
+        if self._child is not None:
+            with contextlib.suppress(psutil.Error):
+                self._descendants = psutil.Process(self._child.process.pid).children(recursive=True)
+            self._child.ask_to_stop()
+
+    def finish(self, timeout_s: float) -> None:
+        """Wait for the end of the process, and kill the processes that it has left behind."""
+        if self._child is None or self._reader is None:
+            return
+        if not self._child.stop(timeout_s):
+            self._log.write(OWN_LABEL, f"{self.label} has not stopped in time, and was killed")
+        self._child = None
+        while self._descendants:
+            with contextlib.suppress(psutil.Error):
+                self._descendants.pop().kill()
+        self._reader.join(_LAST_LINES_S)
+
+
+def stop_all(services: Sequence[Service], timeout_s: float) -> None:
+    """Stop services at the same time, and kill those that take longer than the timeout."""
+    until_s = monotonic_s() + timeout_s
+    for each in services:
+        each.ask_to_stop()
+    for each in services:
+        each.finish(max(0.0, until_s - monotonic_s()))

@@ -1,0 +1,260 @@
+"""`libevrpc dev`. The command runs in this process, and a second thread plays its user."""
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import psutil
+import pytest
+from launch.process import HOST, wait_until
+
+from libevrpc import RpcClient, RpcError
+from libevrpc.cli.commands.dev import _labels_of
+from libevrpc.cli.dev.imports import ImportedFiles, ImportRecorder, stamp_of
+from libevrpc.cli.dev.log import LabelledLog
+from libevrpc.cli.main import main
+from unit_test.support.pages import get
+
+pytestmark = [pytest.mark.live, pytest.mark.spread, pytest.mark.timeout(180)]
+START_S = 60.0
+"""Several interpreters start, perhaps on a busy machine."""
+OWN_HOST = "--listen", f"{HOST}:0"
+
+FILES = {
+    "shop/__init__.py": "",
+    "shop/prices.py": "PRICE = 1\n",
+    "shop/stock.py": """
+import os, subprocess, sys, threading
+from .prices import PRICE
+
+class Stock:
+    def price(self):
+        print("asked for the price")
+        return PRICE
+
+    def pid(self):
+        return os.getpid()
+
+    def ticks(self):
+        yield subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"]).pid
+        threading.Event().wait()
+""",
+    "front.py": """
+import os, libevrpc
+
+class Front:
+    def price(self):
+        with libevrpc.RpcClient() as client:
+            return client.call("Stock.price")
+
+    def pid(self):
+        return os.getpid()
+
+    def late(self):
+        import late
+        return late.VALUE
+
+server = libevrpc.RpcServer()
+server.add_object(Front())
+""",
+    "late.py": "VALUE = 1\n",
+}
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    for name, text in FILES.items():
+        (path := tmp_path / name).parent.mkdir(exist_ok=True)
+        path.write_text(text)
+    (tmp_path / "temporary").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "temporary"))
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+class Session:
+    """What the command has printed so far."""
+
+    def __init__(self, folder):
+        self._out, self._log = folder / "out", folder / "log"
+
+    @property
+    def log(self):
+        return self._log.read_text()
+
+    def lines(self):
+        return self._out.read_text().splitlines()
+
+    def client(self, **settings):
+        wait_until(lambda: len(self.lines()) == 2, START_S)
+        return RpcClient(self.lines()[0].removeprefix("cluster at "), timeout_s=START_S, **settings)
+
+    def run(self, *words, user=None):
+        """Return the command's status. It is stopped once the function `user` has returned."""
+
+        def use():
+            try:
+                user()
+            finally:
+                os.kill(os.getpid(), signal.SIGTERM)
+
+        earlier = signal.signal(signal.SIGTERM, lambda *_: None)  # for a command that has ended
+        with (
+            self._out.open("w") as out,
+            self._log.open("w") as log,
+            contextlib.redirect_stdout(out),
+            contextlib.redirect_stderr(log),
+            ThreadPoolExecutor(1) as pool,
+        ):
+            used = pool.submit(use if user else int)
+            status = main(["dev", *words])
+        signal.signal(signal.SIGTERM, earlier)
+        used.result()
+        return status
+
+
+@pytest.fixture
+def session(folder):
+    before = psutil.Process().children()
+    yield Session(folder)
+    assert psutil.Process().children() == before
+    assert not list((folder / "temporary").iterdir())
+
+
+def answers(client, method, value):
+    with contextlib.suppress(RpcError):
+        return client.call(method) == value
+
+
+def has_ended(pid):
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def test_services_call_each_other_and_only_those_with_an_edited_file_restart(session, monkeypatch):
+    def user():
+        with session.client() as client:
+            assert session.lines()[0] == f"cluster at center://{HOST}:8899"
+            assert "Stock" in get(f"{HOST}:8899", "/")[1]
+            assert session.lines()[1] == f"cluster page at http://{HOST}:8899/"
+            assert client.call("Front.price") == client.call("Stock.price") == 1
+            front, port = client.call("Front.pid"), client.endpoints("Stock")[0].port
+
+            Path("late.py").write_text("VALUE = 2\n")  # Nobody has imported it yet.
+            with client.stream("Stock.ticks") as ticks:
+                helper = next(ticks)
+                Path("shop/prices.py").write_text("PRICE = 2\n")  # The size is the same.
+                wait_until(lambda: answers(client, "Front.price", 2), START_S)
+            assert (client.call("Front.late"), client.call("Front.pid")) == (2, front)
+            assert (has_ended(helper), client.endpoints("Stock")[0].port) == (True, port)
+
+            stock = client.call("Stock.pid")
+            Path("late.py").write_text("VALUE = 3\n")
+            wait_until(lambda: answers(client, "Front.late", 3), START_S)
+            assert client.call("Stock.pid") == stock
+
+    # Settings for production must not lead away from the temporary cluster.
+    Path("real.ini").write_text(f"[server]\nregistry = center://{HOST}:1\nadvertise = {HOST}:2")
+    monkeypatch.setenv("LIBEVRPC_CONFIG", "real.ini")
+    monkeypatch.setenv("LIBEVRPC_CLIENT_TARGET", f"{HOST}:3")
+    assert session.run("shop/stock.py:Stock", "front:server", *OWN_HOST, user=user) == 0
+    assert "\nStock  | asked for the price\n" in session.log
+    assert "\ndev    | shop/prices.py has changed; restarting Stock\n" in session.log
+
+
+@pytest.mark.slow
+def test_mistakes_are_shown_and_survived_and_flags_are_settings(session, folder):
+    def user():
+        wait_until(lambda: "waiting for a change" in session.log, START_S)
+        assert "SyntaxError" in session.log
+        assert ("importlib" in session.log, session.lines()) == (False, [])
+        Path("shop/prices.py").write_text("from .missing import PRICE\n")
+        wait_until(lambda: session.log.count("waiting for a change") == 2, START_S)
+        Path("shop/missing.py").write_text("PRICE = 5\n")
+        with session.client(token_file="token") as client, session.client() as stranger:
+            assert ":8899" not in session.lines()[0]
+            assert client.call("Stock.price") == 5
+            assert stranger.future("Stock.price").exception().code.name == "UNAUTHENTICATED"
+
+    Path("shop/prices.py").write_text("PRICE = (\n")
+    assert main(["keygen", "token", "token"]) == 0
+    flags = "--token-file", "token", "--no-monitor-pages", "--tags", "a=1", "--reload"
+    with socket.create_server((HOST, 8899)):
+        assert session.run("shop.stock:Stock", *OWN_HOST, *flags, user=user) == 0
+    assert "/docs" not in session.log
+
+
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [
+        (["front:Frnt", "shop.stock:Stock", *OWN_HOST], "did you mean 'Front'"),
+        (["front:Front", "--listen", f"{HOST}:8897"], "in use"),
+        (["front"], "MODULE:NAME"),
+        (["front:Front", "--config", "front.py"], "front.py:"),
+        (["front:Front", "front:Front", "--listen", f"{HOST}:8897"], "cannot share"),
+    ],
+)
+def test_a_wrong_command_is_one_line(session, words, named):
+    with socket.create_server((HOST, 8897)):
+        assert session.run(*words) == 2
+    [line] = session.log.splitlines()
+    assert (line.startswith("libevrpc: "), named in line, session.lines()) == (True, True, [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_no_process_outlives_the_command(folder, number):
+    words = [sys.executable, "-m", "libevrpc", "dev", "front:Front", *OWN_HOST]
+    streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    environment = os.environ | {"TMPDIR": str(folder / "temporary")}
+    with psutil.Popen(words, env=environment, start_new_session=True, **streams) as command:
+        assert command.stdout.readline().startswith(b"cluster at center://")
+        center, service = command.children()
+        # A terminal sends Ctrl-C to all processes.
+        (os.killpg if number == signal.SIGINT else os.kill)(command.pid, number)
+        assert b"Traceback" not in command.stdout.read()
+        assert command.wait() == (0 if number == signal.SIGINT else -number)
+    wait_until(lambda: has_ended(center.pid) and has_ended(service.pid), START_S)
+
+
+def test_imports_are_recorded_however_they_are_made(folder, monkeypatch):
+    monkeypatch.setattr(sys, "meta_path", sys.meta_path.copy())
+    monkeypatch.syspath_prepend(folder)
+    files = ImportedFiles(folder / "record", [str(folder / "absent")])
+    files.reset()
+    recorder = ImportRecorder(str(files.record))
+    Path("broken.py").write_text("(")
+    with pytest.raises(SyntaxError):
+        __import__("broken")
+    with pytest.raises(ModuleNotFoundError):
+        __import__("absent")
+    by_path = type(sys)("by_path")
+    by_path.__file__ = "late.py"
+    monkeypatch.setitem(sys.modules, "by_path", by_path)
+    recorder.record_loaded()
+    assert files.changed(stamp_of) == files.added() == []
+    for name in ("broken.py", "late.py", "front.py", "new.py", "shop.db"):
+        Path(name).write_text("# edited")
+    assert [Path(each).name for each in files.changed(stamp_of)] == ["broken.py", "late.py"]
+    assert files.added() == [str(folder / "new.py")]
+
+
+def test_labels_are_short_and_distinct():
+    targets = ["a:A", "b:app", "c:app", "c:app", "d:center"]
+    assert _labels_of(targets) == ["A", "b:app", "c:app", "c:app (2)", "d:center"]
+
+
+def test_a_long_log_is_not_held_back(capsys):
+    log = LabelledLog(["A"])
+    for number in range(1002):
+        assert bool(capsys.readouterr().err) is (number > 1000)
+        log.write("A", "text")
+    assert capsys.readouterr().err == "A      | text\n"
