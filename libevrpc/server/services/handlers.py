@@ -20,7 +20,8 @@ from libevrpc.call.hooks import hook_kind
 from libevrpc.compat import Rule
 from libevrpc.config.inifile import nearest
 from libevrpc.encoding.hints import signature_of
-from libevrpc.errors import UsageError, with_article
+from libevrpc.errors import Errno, UsageError, with_article
+from libevrpc.protocols.engine import NotServedError
 from libevrpc.server.services.decorated import DECORATORS_MAX, Function, served_method
 
 log = logging.getLogger(__name__)
@@ -37,6 +38,14 @@ _CONSTANT_LOADS = ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_
 
 
 # -- protobuf services -----------------------------------------------------------------------
+
+
+def refuse_unimplemented(label: str, /, *positional: Any, **keywords: Any) -> Any:
+    """Stand in for the handler of a declared method that an object lacks.
+
+    No code of the program may call this function: its error tells the client that nothing has run.
+    """
+    raise NotServedError.from_errno(Errno.NO_METHOD, f"{label} is not implemented here")
 
 
 def protobuf_handler(method: MethodDescriptor, implementation: object) -> Function:

@@ -35,7 +35,7 @@ from libevrpc.encoding.protobufs import (
     parser_of,
 )
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode, UsageError, with_article
-from libevrpc.protocols.engine import NotServedError, ObjectShape
+from libevrpc.protocols.engine import ObjectShape
 from libevrpc.protocols.events import Streams
 from libevrpc.server.calls.chain import is_non_blocking, start_non_blocking
 from libevrpc.server.executors.batches import with_batcher
@@ -43,6 +43,7 @@ from libevrpc.server.services.decorated import INLINE_MARK, is_inline
 from libevrpc.server.services.handlers import (
     protobuf_handler,
     public_methods,
+    refuse_unimplemented,
     signatures_behind,
     with_controller,
 )
@@ -198,14 +199,6 @@ def _unimplemented(method: MethodDescriptor) -> Any:
 
     _OF_BASES.add(handler)
     return handler
-
-
-def refuse_unimplemented(label: str, /, *positional: Any, **keywords: Any) -> Any:
-    """Stand in for the handler of a declared method that an object lacks.
-
-    No code of the program may call this function: its error tells the client that nothing has run.
-    """
-    raise NotServedError.from_errno(Errno.NO_METHOD, f"{label} is not implemented here")
 
 
 # -- plain objects ---------------------------------------------------------------------------

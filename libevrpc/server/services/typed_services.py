@@ -18,10 +18,9 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.engine import ObjectShape
 from libevrpc.server.executors.batches import with_batcher
 from libevrpc.server.services.decorated import Function, is_inline, served_method
-from libevrpc.server.services.handlers import has_no_body
+from libevrpc.server.services.handlers import has_no_body, refuse_unimplemented
 from libevrpc.server.services.methods import MethodEntry
 from libevrpc.server.services.offers import ObjectOffer
-from libevrpc.server.services.services import refuse_unimplemented
 
 log = get_logger(__name__)
 
