@@ -184,7 +184,7 @@ class Attempts:
         try:
             if router.redirects:
                 spec, key = self.options.spec, self.options.key
-                picked = router.pick_for(spec.service, spec.label, key, self._tried, now_s)
+                picked = router.pick_for(spec.service, spec.method, key, self._tried, now_s)
             else:
                 picked = router.pick(self.options.key, self._tried, now_s)
         except RpcError as error:  # the client is closed, or every server is at its limit
@@ -554,8 +554,8 @@ class Attempts:
         endpoint = call.endpoint
         self.abandon(call, now_s)
         router.ask_registry(now_s)
-        name = options.spec.service if is_service else options.spec.label
-        others_may_have_it = router.note_lacking(endpoint, name, now_s)
+        method = "" if is_service else options.spec.method
+        others_may_have_it = router.note_lacking(endpoint, options.spec.service, now_s, method)
         if not is_service:
             self._missing_method = error
         # A program may ask for a method to learn whether it exists, so that search is short, and

@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterable
 
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
-from libevrpc.protocols.engine import NOT_FOUND
 
 AVOID_S = 5.0
 """How long the calls of a service or method avoid a server after such an error."""
@@ -18,6 +17,9 @@ NAMES_MAX = 1024
 """Services and methods that a router remembers, since a gateway calls whatever it is asked for.
 The name that was refused longest ago makes room."""
 _ERRNOS = Errno.NO_SERVICE, Errno.NO_METHOD
+
+Name = tuple[str, str]
+"""A service and one of its methods; an empty method stands for the whole service."""
 
 
 def reports_missing(service: str, errno: int, text: str) -> bool:
@@ -30,12 +32,14 @@ def reports_missing(service: str, errno: int, text: str) -> bool:
 
 
 def reports_missing_method(service: str, method: str, errno: int, text: str) -> bool:
-    """Return True if an error is the report of a server without marks that it lacks this method."""
+    """Return True if an error is the report of a server without marks that it lacks this method.
+
+    grpcio's report names no method, so it cannot be told from one that a handler has passed on.
+    """
     return errno in _ERRNOS and (
         f"{service}' has no method {method!r}; it has " in text  # libevrpc up to 0.3.0
         or text.endswith(f"Fail to find method={service}/{method}")  # brpc, as above
         or text == f"unknown method {method} for service {service}"  # grpc-go, as above
-        or text == NOT_FOUND
     )
 
 
@@ -44,10 +48,10 @@ class Refusals:
 
     def __init__(self) -> None:
         # For each name, until when its calls avoid each address.
-        self._ends_s: dict[str, dict[str, float]] = {}
+        self._ends_s: dict[Name, dict[str, float]] = {}
         self._last_end_s = 0.0
 
-    def add(self, name: str, endpoint: Endpoint, listed: Iterable[Endpoint], now_s: float) -> None:
+    def add(self, name: Name, endpoint: Endpoint, listed: Iterable[Endpoint], now_s: float) -> None:
         """Note a refusal, and forget those of this name by servers that have left."""
         self._last_end_s = now_s + AVOID_S
         known = self._ends_s.pop(name, {}) | {endpoint.address: self._last_end_s}
@@ -60,15 +64,17 @@ class Refusals:
         """Return True if the calls of some name still avoid a server."""
         return now_s < self._last_end_s
 
-    def addresses(self, now_s: float, names: Iterable[str] | None = None) -> set[str]:
-        """Return the servers that have refused one of the names, or any name, within `AVOID_S`."""
+    def addresses(self, now_s: float, names: Iterable[Name] | None = None) -> set[str]:
+        """Return the servers that have lately refused one of the names, or any whole service."""
+        if names is None:
+            names = (name for name in self._ends_s if not name[1])
         return {
             address
-            for name in (self._ends_s if names is None else names)
+            for name in names
             for address, end_s in self._ends_s.get(name, {}).items()
             if now_s < end_s
         }
 
-    def ever_refused(self, name: str) -> Collection[str]:
+    def ever_refused(self, name: Name) -> Collection[str]:
         """Return the servers that have refused a name at any time."""
         return self._ends_s.get(name, ())

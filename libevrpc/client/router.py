@@ -489,26 +489,33 @@ class Router(RouterCore):
 
     # -- servers that lack a service or a method ----------------------------------------
 
-    def note_lacking(self, endpoint: Endpoint, name: str, now_s: float) -> bool:
+    def note_lacking(
+        self, endpoint: Endpoint, service: str, now_s: float, method: str = ""
+    ) -> bool:
         """Avoid an endpoint that lacks a service or method; return True if another may have it."""
         with self._lock:
             if len(self._endpoints) > 1:
-                self._refusals.add(name, endpoint, self._endpoints, now_s)
+                self._refusals.add((service, method), endpoint, self._endpoints, now_s)
                 self.redirects = True
-            lacking = self._listed_at(self._refusals.addresses(now_s, [name]))
+            lacking = self._listed_at(self._refusals.addresses(now_s, [(service, method)]))
             return self.has_untried([endpoint, *lacking])
 
     def _listed_at(self, addresses: Collection[str]) -> list[Endpoint]:
         return [each for each in self._endpoints if each.address in addresses] if addresses else []
 
     def pick_for(
-        self, service: str, label: str, key: bytes | None, tried: Collection[Endpoint], now_s: float
+        self,
+        service: str,
+        method: str,
+        key: bytes | None,
+        tried: Collection[Endpoint],
+        now_s: float,
     ) -> Picked:
         """Do `pick` among the endpoints that are not known to lack a service or its method."""
         with self._lock:
-            balancer = self._balancer
+            balancer, name = self._balancer, (service, method)
             self.redirects = self._refusals.avoids_any(now_s)
-            addresses = self._refusals.addresses(now_s, [service, label])
+            addresses = self._refusals.addresses(now_s, [(service, ""), name])
             lacking = self._listed_at(addresses)
             if all(each.address in addresses for each in balancer.states() if each.breaker.closed):
                 # The others are down, and these may have gained the service.
@@ -516,7 +523,7 @@ class Router(RouterCore):
             if lacking and self.has_untried(lacking) and not self.closed:
                 # A first try finds out whether a server has gained the method. Retries are too few
                 # for that where most servers lack it, so they prefer one that has never refused.
-                earlier = self._listed_at(self._refusals.ever_refused(label) if tried else ())
+                earlier = self._listed_at(self._refusals.ever_refused(name) if tried else ())
                 endpoint = balancer.pick(now_s, key, Exclusions(tried, lacking + earlier))
                 endpoint = endpoint or balancer.pick(now_s, key, Exclusions(tried, lacking))
                 endpoint = endpoint or balancer.pick(now_s, key, Exclusions((), lacking))

@@ -184,7 +184,7 @@ def test_a_server_that_gains_the_service_is_called_again(connect, servers):
     calls(client)
     servers[0].server.add_object(Shop())
     router, later_s = client.route("missing.Shop")[0], monotonic() + AVOID_S
-    router.released(router.pick_for("missing.Shop", BUY, None, (), later_s)[0], later_s)
+    router.released(router.pick_for("missing.Shop", "buy", None, (), later_s)[0], later_s)
     assert len(calls(client)[1]) == 2
     assert not router.redirects
 
@@ -292,13 +292,15 @@ def test_the_reports_of_a_missing_method_by_servers_without_the_mark(text):
     assert reports_missing_method("Shop", "buy", 1002, text)
     assert not reports_missing_method("Shop", "sell", 1002, text)
     assert not reports_missing_method("Shop", "buy", 2001, text)
+    assert not reports_missing_method("Shop", "buy", 1002, "Method not found!")
 
 
 def test_only_the_latest_names_and_the_listed_servers_are_remembered():
     refusals = Refusals()
     one, two = listed = [parse_endpoint(f"127.0.0.1:{port}") for port in (1, 2)]
-    for name in range(NAMES_MAX + 1):
-        refusals.add(str(name), one, listed, 0.0)
-    assert [refusals.addresses(0.0, [name]) for name in "01"] == [set(), {one.address}]
-    refusals.add("1", two, [two], 0.0)
-    assert list(refusals.ever_refused("1")) == [two.address]
+    first, second, *_ = names = [("Shop", str(number)) for number in range(NAMES_MAX + 1)]
+    for name in names:
+        refusals.add(name, one, listed, 0.0)
+    assert [refusals.addresses(0.0, [name]) for name in (first, second)] == [set(), {one.address}]
+    refusals.add(second, two, [two], 0.0)
+    assert list(refusals.ever_refused(second)) == [two.address]

@@ -104,9 +104,9 @@ def test_broadcasts_and_redirected_calls_count_like_others():
     spy(rig.budget, "called")
     rig.router.note_lacking(ONE, "Foo", 10.0)
     rig.router.pick_only(ONE, 10.0)
-    rig.router.pick_for("Foo", "Foo.bar", None, (), 10.0)
+    rig.router.pick_for("Foo", "bar", None, (), 10.0)
     assert (earned(rig), rig.in_flight) == (2, 2)
-    assert rig.router.pick_for("Foo", "Foo.bar", None, (TWO,), 10.0)[0] == THREE
+    assert rig.router.pick_for("Foo", "bar", None, (TWO,), 10.0)[0] == THREE
     assert (earned(rig), rig.in_flight) == (2, 3)
 
 
@@ -284,9 +284,9 @@ def test_a_server_that_lacks_a_service_is_avoided_for_five_seconds():
     router = Rig((ONE, TWO)).router
     assert not router.redirects
     assert router.note_lacking(ONE, "Foo", 10.0)
-    assert {router.pick_for("Foo", "Foo.bar", None, (TWO,), 14.9)[0] for _ in range(2)} == {TWO}
+    assert {router.pick_for("Foo", "bar", None, (TWO,), 14.9)[0] for _ in range(2)} == {TWO}
     assert router.redirects
-    assert router.pick_for("Foo", "Foo.bar", None, (TWO,), 15.0)[0] == ONE
+    assert router.pick_for("Foo", "bar", None, (TWO,), 15.0)[0] == ONE
     assert not router.redirects
 
 
@@ -294,17 +294,17 @@ def test_each_call_asks_an_avoided_server_once_while_the_others_are_down():
     router = Rig((ONE, TWO)).router
     router.note_lacking(ONE, "Foo", 10.0)
     router.failed(TWO, GONE, 10.0, 0.0, True)
-    assert router.pick_for("Foo", "Foo.bar", None, (), 10.0)[0] == ONE
-    assert router.pick_for("Foo", "Foo.bar", None, (ONE, TWO), 10.0)[0] == TWO
+    assert router.pick_for("Foo", "bar", None, (), 10.0)[0] == ONE
+    assert router.pick_for("Foo", "bar", None, (ONE, TWO), 10.0)[0] == TWO
 
 
 def test_a_retry_prefers_a_server_that_has_never_refused_the_method():
     router = Rig((ONE, TWO, THREE)).router
-    router.note_lacking(ONE, "Foo.bar", 10.0)
-    router.note_lacking(TWO, "Foo.bar", 20.0)
+    router.note_lacking(ONE, "Foo", 10.0, "bar")
+    router.note_lacking(TWO, "Foo", 20.0, "bar")
 
     def picked(tried):
-        return {router.pick_for("Foo", "Foo.bar", None, tried, 20.0)[0] for _ in range(6)}
+        return {router.pick_for("Foo", "bar", None, tried, 20.0)[0] for _ in range(6)}
 
     assert picked(()) == {ONE, THREE}
     assert picked((TWO,)) == {THREE}
@@ -320,9 +320,9 @@ def test_a_single_server_is_never_avoided():
 def test_calls_do_not_overflow_to_a_server_that_lacks_the_service():
     router = Rig((ONE, replace(TWO, limit=1))).router
     router.note_lacking(ONE, "Foo", 10.0)
-    router.pick_for("Foo", "Foo.bar", None, (), 10.0)
+    router.pick_for("Foo", "bar", None, (), 10.0)
     with pytest.raises(RpcError, match="all servers of Foo have as many calls"):
-        router.pick_for("Foo", "Foo.bar", None, (), 10.0)
+        router.pick_for("Foo", "bar", None, (), 10.0)
 
 
 # -- probes -----------------------------------------------------------------------------
@@ -372,6 +372,13 @@ def test_calls_are_recalled_only_for_a_server_that_answers_and_stays(
     rig.channels[TWO].going_away = going_away
     assert rig.answer(outcome).deadline_s == 11.0
     assert recall.called == (outcome is SEVEN and not going_away)
+
+
+def test_a_server_that_lacks_one_method_is_still_a_substitute():
+    rig = Rig((ONE, TWO))
+    rig.router.note_lacking(TWO, "Foo", rig.clock(), "misspelt")
+    rig.channel(ONE).on_late(Mock())
+    assert len(rig.calls) == 1
 
 
 @pytest.mark.parametrize("reason", ["no retries", "lacking", "closed"])
