@@ -1,6 +1,7 @@
 """A member of a union is sent as it is outside the union."""
 
 import base64
+import gc
 import json
 import random
 from collections.abc import Mapping
@@ -323,3 +324,12 @@ def test_an_error_deep_in_a_recursive_union_is_found_at_once(kind):
         data = {"entries": [data]}
     with pytest.raises(RpcError, match=r"entries\[0\]\.data: Expected `bytes`"):
         received(Archive, data, kind)
+
+
+@BOTH
+def test_a_tuple_beside_a_constrained_member_does_not_crash_msgspec(kind):
+    hint = tuple[str, str] | Annotated[int, msgspec.Meta(gt=0)]
+    assert [passed(hint, each, kind) for each in (("a", "b"), 1)] == [("a", "b"), 1]
+    gc.collect()
+    with pytest.raises(RpcError):
+        received(hint, 0, kind)

@@ -456,6 +456,10 @@ def _ambiguity_of(union: UnionForm) -> str:
         others = sent[:index] + sent[index + 1 :]
         if isinstance(member, ConvertedForm) and any(sent[index] & each for each in others):
             return f"{shown(member.hint)} is sent like another member"
+    # msgspec 0.23 crashes in the garbage collector with a decoder of such a union.
+    has_tuple = any(isinstance(each, TupleForm) for each in union.parts)
+    if has_tuple and any(each.constraints for each in union.parts):
+        return "msgspec cannot read a tuple beside a member with constraints"
     if "Struct" in (problem := problem_for_msgspec(union.outline())):
         return "its members are sent alike; give each class a field with a Literal tag"
     return problem
