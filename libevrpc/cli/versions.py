@@ -150,6 +150,8 @@ def _definitions(response: DescribeResponse, described: ServiceDescription) -> I
     copy = ServiceDescription()
     copy.CopyFrom(described)
     copy.ClearField("interface")
+    for method in copy.methods:
+        method.ClearField("example")  # Releases of libevrpc write it differently.
     yield copy.SerializeToString()
     if described.plain:
         return

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import json
+import math
 import queue
 import re
 import socket
 import threading
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
 
-from libevrpc.cli import survey
-from libevrpc.cli.commands import describe
+import libevrpc
+from libevrpc import testing
+from libevrpc.cli import survey, versions
 from unit_test.cli.foreign_peer import ForeignPeer, knows_nothing
 from unit_test.registry.fake_center import FakeCenter, map_of
 from unit_test.support.net import dead_address
@@ -92,6 +95,22 @@ def test_the_bar_begins_before_the_first_client(run: Any, serving: Any, monkeypa
 
 def test_equal_descriptions_are_kept_once(run: Any, serve: Any, monkeypatch: Any) -> None:
     rows: list[Any] = []
-    monkeypatch.setattr(describe, "ask_all", lambda *a: rows.extend(survey.ask_all(*a)) or rows)
+    monkeypatch.setattr(versions, "ask_all", lambda *a: rows.extend(survey.ask_all(*a)) or rows)
     assert run("describe", f"list://{serve().address},{serve().address}").status == 0
     assert rows[0][1] is rows[1][1]
+
+
+@dataclass
+class Options:
+    dry_run: bool = True
+    limit: float = math.inf
+
+
+def test_an_example_has_the_declared_defaults(run: Any) -> None:
+    @libevrpc.service
+    class Jobs:
+        def run(self, options: Options, every_s: float = 0.2, note: str | None = None) -> None: ...
+
+    with testing.serve(Jobs()) as served:
+        example = run("describe", served.address, "--json").json["examples"]["Jobs/run"]
+    assert example == {"options": {"dry_run": True, "limit": 0.0}, "every_s": 0.2, "note": ""}

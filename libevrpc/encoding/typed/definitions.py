@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import inspect
+import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -144,6 +145,11 @@ def example_of(hint: Hint, depth: int = 0) -> Plain:
     return _EXAMPLES.get(kind, "")  # most types that only Pydantic knows are sent as text
 
 
+def is_example(default: object) -> bool:
+    """Return True for a default that an example shows, so that trying it changes no behaviour."""
+    return type(default) in (bool, int, str) or (type(default) is float and math.isfinite(default))
+
+
 def _least_number(marks: Iterable[object]) -> float | None:
     """Return a number that keeps to the lower limit among these marks; None if there is none."""
     for mark in marks:
@@ -159,7 +165,8 @@ def _object_example(record: Record, depth: int) -> Plain:
     shows_all = depth <= _DEPTH_MAX and not record.is_pydantic
     for each in record.fields.values():
         if each.required or shows_all or literals_of(each.hint) or record.is_root_model:
-            put(values, each.read_path, example_of(each.hint, depth + 1))
+            example = each.default if is_example(each.default) else example_of(each.hint, depth + 1)
+            put(values, each.read_path, example)
     if record.is_root_model:
         return values["root"]
     if record.is_array:

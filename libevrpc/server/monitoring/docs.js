@@ -134,7 +134,8 @@ class Outcome {
   // Show the `error` object of a reply; see `call_mapping.error_body`.
   fail({code, text, details, origin}, httpStatus) {
     // A declared exception has the keys of `declared_errors`.
-    const {"error-type": name, "error-fields": fields, "error-state": _, ...others} = details ?? {};
+    const {"error-type": name, "error-fields": fields, ...others} = details ?? {};
+    for (const onlyForProxies of ["error-state", "error-bases"]) delete others[onlyForProxies];
     this.end(code, "bad", httpStatus);
     this.output.append(make("div", {className: "failure"},
       make("div", {className: "doc"}, shortened(text, RESULT_CHARACTERS_MAX)),
