@@ -82,7 +82,8 @@ def _imported(target: str) -> object:
     is_file = where.endswith(".py")
     sys.path.insert(0, os.getcwd())
     if is_file:
-        sys.path.insert(0, str(Path(where).absolute().parent))
+        # A file inside a package may import its neighbours by their own names.
+        sys.path.append(str(Path(where).absolute().parent))
     loaded = set(sys.modules)
     # A file that changes twice within a second could otherwise run from its old bytecode.
     usual, sys.dont_write_bytecode = sys.dont_write_bytecode, True
@@ -104,14 +105,14 @@ def _refuse_mixed_versions(file: Path, modules: set[str]) -> None:
     copies = [each for each in file.resolve().parents if not here.is_relative_to(each)]
     for name in sorted(modules):
         source = Path(str(getattr(sys.modules[name], "__dict__", {}).get("__file__")))
-        path = Path(*name.split("."))
-        for relative in (path.with_suffix(".py"), path / "__init__.py"):
-            for copy in copies if source == here / relative else ():
-                if (copy / relative).is_file():
-                    raise UsageError(
-                        f"{file} imports {name} from the working folder, although {copy} has its"
-                        " own; run `libevrpc describe --json` there, and pass the saved output"
-                    )
+        is_installed = "site-packages" in source.parts or name.startswith("libevrpc.")
+        for copy in copies if source.is_relative_to(here) and not is_installed else ():
+            own = copy / source.relative_to(here)
+            if own.is_file() and own.read_bytes() != source.read_bytes():
+                raise UsageError(
+                    f"{file} imports {name} from the working folder, although {copy} has its"
+                    " own; run `libevrpc describe --json` there, and pass the saved output"
+                )
 
 
 def _offers_in(found: object, target: str) -> dict[str, Offer]:
@@ -130,7 +131,8 @@ def _offers_in(found: object, target: str) -> dict[str, Offer]:
         if hasattr(each, "DESCRIPTOR"):
             raise UsageError(f"{target} is of protobuf: {USE_BUF}, or describe a running server")
         if not services_in(kind):
-            text = "name a class with @libevrpc.service, an object of one, or an RpcServer"
+            text = "name a class with @libevrpc.service, an object, a list of these or an RpcServer"
+            text += "; a factory is not called" * (callable(each) and not isinstance(each, type))
             raise UsageError(f"{target} is no typed service: {text}")
         for contract in map(contract_of, services_in(kind)):
             offers[contract.name] = offer_of_class(kind, contract)

@@ -242,14 +242,28 @@ def test_a_wrong_name(run: Any, side: str, source: str, words: str, tmp_path: Pa
 
 
 @pytest.mark.usefixtures("in_this_process")
-def test_a_copy_that_imports_the_types_of_the_working_folder(run: Any) -> None:
+@pytest.mark.parametrize("root", [".", "src"])
+def test_a_copy_that_imports_the_types_of_the_working_folder(run: Any, root: str) -> None:
     Path("old/app").mkdir(parents=True)
     Path("old/app/drafted.py").write_text(f"from drafted_types import Order{SHOP}")
+    sys.path.append(str(Path(root).absolute()))  # as an editable installation does
     for folder, source in zip(("old", "."), sources_of(ORDER), strict=True):
-        Path(folder, "drafted_types.py").write_text(source)
+        Path(folder, root).mkdir(exist_ok=True)
+        Path(folder, root, "drafted_types.py").write_text(source)
     answer = run("describe", "old/app/drafted.py:Shop")
     assert answer.status == 2
     assert "imports drafted_types from the working folder" in answer.err
+
+
+def test_a_neighbour_in_a_package_hides_no_installed_module(
+    run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("shop").mkdir()
+    Path("shop/__init__.py").touch()
+    Path("shop/colorsys.py").write_text("raise SystemExit")
+    Path("shop/orders.py").write_text(f"import colorsys\nOrder = int{SHOP}")
+    assert run("describe", "shop/orders.py:Shop").status == 0
 
 
 def test_an_import_that_hangs_or_ends_its_process(run: Any, monkeypatch: Any) -> None:

@@ -10,6 +10,8 @@ import re
 from collections.abc import Mapping
 from pathlib import PurePath
 
+from msgspec import UNSET
+
 from libevrpc.call.interface.format import FIELDS_KEY, UNSTATED
 from libevrpc.encoding.typed.contents import held
 from libevrpc.encoding.typed.other_types import SCALARS, Plain, Value, is_array_value
@@ -63,8 +65,15 @@ def digest_of(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()[:16]
 
 
+def concealed(plain: Plain) -> str:
+    """Return what stands for a constant that callers must not see."""
+    return f"<private {digest_of(json.dumps(plain).encode())}>"
+
+
 def are_equal(first: Plain, second: Plain) -> bool:
     """Return True for equal constants. A field that only one of two objects has does not count."""
+    if UNSET not in (first, second) and (first == concealed(second) or second == concealed(first)):
+        return True
     if isinstance(first, dict) and isinstance(second, dict):
         own, other = first.get(FIELDS_KEY), second.get(FIELDS_KEY)
         if isinstance(own, dict) and isinstance(other, dict):

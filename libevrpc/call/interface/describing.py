@@ -21,10 +21,11 @@ from msgspec.structs import replace
 
 from libevrpc.call.contract import Contract, MethodContract
 from libevrpc.call.declared_errors import DeclaredError
-from libevrpc.call.interface.defaults import constant
+from libevrpc.call.interface.defaults import concealed, constant
 from libevrpc.call.interface.format import (
     FACTORY,
     UNREADABLE,
+    UNSTATED,
     Class,
     Enum,
     Error,
@@ -93,7 +94,11 @@ def _method(method: MethodContract, function: Callable[..., Any], types: _Types)
     for name, hint in method.hints.items():
         field = Field(name, types.of(hint), required=name in method.required)
         if not field.required:
-            field = replace(field, default=constant(declared[name].default), left_out_of=_BOTH[:1])
+            default = constant(declared[name].default)
+            is_public = default == constant(method.signature.parameters[name].default)
+            if not (is_public or isinstance(default, int | float | None) or default == UNSTATED):
+                default = concealed(default)  # Only the implementation has it: it may be a secret.
+            field = replace(field, default=default, left_out_of=_BOTH[:1])
         parameters.append(field)
     item = types.of(get_args(method.item.hint)[0]) if method.stream_name else None
     return Method(types.of(method.result.hint), tuple(parameters), item, method.streams.responses)
@@ -370,7 +375,10 @@ def _alias(name: str, key: str | None) -> str:
 def _code_of(record: Record) -> tuple[str, ...]:
     """Name the kinds of the program's functions that see a whole object."""
     kind = record.kind
-    has_post_init = record.has_post_init or getattr(kind, "__pydantic_post_init__", None)
+    # Pydantic's own `model_post_init` only sets the private attributes.
+    of_model = getattr(kind, "model_post_init", None)
+    is_own = of_model and not getattr(of_model, "__module__", "").startswith("pydantic.")
+    has_post_init = record.has_post_init or is_own
     code = ["__post_init__"] if has_post_init else []
     if getattr(kind, "__pydantic_custom_init__", False):
         code.append("__init__")

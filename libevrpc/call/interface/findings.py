@@ -104,6 +104,16 @@ class Problem(enum.Enum):
         _TRY_IT,
     )
     FALLBACK = (Verdict.NOTE, "{receivers} read {sent} as {read}", "")
+    REPLACED = (
+        Verdict.CANNOT_TELL,
+        "{receivers} silently read {sent} as {read}, and it may replace a value that they know",
+        "give each member its old value",
+    )
+    RENUMBERED = (
+        Verdict.CANNOT_TELL,
+        "{receivers} silently read {sent} as {read}, which may mean something else",
+        "rename members in one release, and add or remove members in another",
+    )
     SWAPPED = (
         Verdict.BREAKS,
         "{receivers} silently read {sent} as {read}",

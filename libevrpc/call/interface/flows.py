@@ -237,6 +237,7 @@ class Flow:
         known: dict[str, list[str]] = {}
         for name, value in other.items():
             known.setdefault(json.dumps(value), []).append(name)
+        is_resized_enum = sent.kind == read.kind == "enum" and len(own) != len(other)
         unknown = []
         for name, value in own.items():
             label = f"{sent.name}.{name}" if sent.name else name
@@ -245,6 +246,9 @@ class Flow:
                 unknown.append(label)
             elif name not in names and (name in other or own.get(names[0], value) != value):
                 self._report(Problem.SWAPPED, where, label, f"{read.name}.{names[0]}")
+            elif name not in names and type(value) is int and is_resized_enum:
+                # A number alone does not show whether its member was renamed or replaced.
+                self._report(Problem.RENUMBERED, where, label, f"{read.name}.{names[0]}")
         sending, reading = self._sender.enums.get(sent.name), self._receiver.enums.get(read.name)
         if sending and sending.is_flag and not (reading and reading.is_flag):
             unknown.append(f"combinations of {sent.name}")
@@ -252,7 +256,8 @@ class Flow:
             return
         problem = Problem.UNKNOWN_RESULT_VALUE
         if reading and reading.fallback and self._clients_are_old and not self._sender_is_old:
-            problem = Problem.FALLBACK
+            has_lost_values = known.keys() - set(map(json.dumps, own.values()))
+            problem = Problem.REPLACED if has_lost_values else Problem.FALLBACK
         elif reading and (reading.is_flag or (reading.has_missing and not reading.fallback)):
             problem = Problem.LEFT_TO_MISSING
         elif self._position == "requests":

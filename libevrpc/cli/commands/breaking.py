@@ -24,7 +24,10 @@ _CONCLUSIONS = {
     Verdict.SERVERS_FIRST: "Old clients keep working. Upgrade all servers before any client.",
     None: "Old clients keep working, and you can upgrade in any order.",
 }
-_LIMITS = "Only descriptions were compared: they do not show what validators and handlers do."
+_LIMITS = (
+    "Only descriptions were compared: they do not show what validators, factories and handlers do,"
+    " or the values of secrets."
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -27,6 +27,7 @@ class Version:
     def __init__(self, text): self.text = text
 libevrpc.register_type(Version, sent_as=str, encode=lambda each: each.text, decode=Version)
 """
+TO_OTHER = "_missing_ = classmethod(lambda cls, _: cls.OTHER)"
 
 
 def interface_of(kind: type) -> Service:
@@ -51,6 +52,10 @@ def enum(body: str, base: str = "Enum") -> str:
 
 # The letters are the gravest verdicts in requests and in results; "-" is no finding.
 TYPES = [
+    ("--", "T", model("x: int<< ~ ; _cache: int = 0>>")),
+    ("??", "T", model("x: int\n    << ~ def model_post_init(self, _): pass>>")),
+    ("?B", "T", enum("<<LOW = 1; HIGH = 2 ~ MINOR = 1; MEDIUM = 2; MAJOR = 3>>")),
+    ("B?", "T", enum(f"PAID = <<'paid' ~ 'PAID'>>; OTHER = ''\n    {TO_OTHER}")),
     ("--", "<<A ~ B>>", "@dataclass\nclass <<A ~ B>>: next: Optional[Self]"),
     ("BB", "T", "@dataclass\nclass T: next: list[Self]; size: <<int ~ str>>"),
     ("BB", "<<A ~ B>>", "class <<A ~ B>>(Struct, tag=True): x: int"),
@@ -283,3 +288,20 @@ def test_a_default_may_contain_itself() -> None:
     items: list[Any] = []
     items.append(items)
     assert json.dumps(constant(items)).strip("[]") == '"<...>"'
+
+
+def test_a_default_that_only_the_implementation_has_is_compared_but_not_shown() -> None:
+    def version(declared: str, own: str) -> Service:
+        source = f"""
+@libevrpc.service
+class Api:
+    def get(self, key: str = {declared}) -> None: ...
+class Shop(Api):
+    def get(self, key={own}): return key
+"""
+        return interface_of(modules_of(source)[0]["Shop"])
+
+    private = version("...", "'hunter2'")
+    assert "hunter2" not in repr(private)
+    assert compare([version("'hunter2'", "'hunter2'")], [private]) == []
+    assert compare([private], [version("...", "'other'")])[0].verdict.value == "breaks"
