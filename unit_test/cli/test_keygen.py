@@ -427,3 +427,11 @@ def test_only_the_new_forms_need_the_extra(refuse, keygen, monkeypatch):
     refuse("cluster keys --centers gate", "pip install 'libevrpc[keygen]'")
     assert keygen("center secret") == keygen("public secret")
     assert keygen("--name ops token file") == {"token_file": "file"}
+
+
+@pytest.mark.usefixtures("cluster")
+def test_a_host_does_not_pass_for_a_caller_that_has_no_identity_yet(keygen, refuse):
+    keygen("identity keys/pay --serves Pay --callers orders")
+    refuse("identity keys/web --serves Web --hosts orders", "orders is a caller")
+    refuse("identity keys/stock --renew --hosts orders", "orders is a caller")
+    refuse("identity keys/web --serves Web --callers node", "as a host of stock")

@@ -156,7 +156,10 @@ def _write_identity(given: argparse.Namespace) -> Cluster:
     path, hosts = Path(given.file), _distinct(given.hosts)
     with open_cluster(path.parent, given.install_dir or "") as cluster:
         if given.renew:
-            _allow_only(given, "--renew", "renew", "hosts", "browser")
+            form = (
+                "--renew; to change rights, edit `register`, `allow` or `admins` in the ini files"
+            )
+            _allow_only(given, form, "renew", "hosts", "browser")
             cluster.renew(path.name, hosts, for_browser=given.browser)
         elif given.serves:
             _allow_only(given, "--serves", "serves", "callers", "hosts", "install_dir")

@@ -82,6 +82,7 @@ class Cluster:
         for caller in callers:
             check_identity(caller)
         folder = self._add(Member(name, Role.SERVICE, list(map(parse_host, hosts))))
+        self._refuse_hosts_among(callers, "--callers", self.roster.members)
         admins = [each.name for each in self.roster.having(Role.ADMIN)]
         text = ini.server_section(folder, self._target, callers, admins)
         self.changes.put(
@@ -123,6 +124,7 @@ class Cluster:
             raise ConfigError(f"--browser is for a person, and {name} is a {member.role}")
         member.hosts = list(dict.fromkeys([*member.hosts, *map(parse_host, hosts)]))
         self.roster.check_hosts(member)
+        self._check_rules_for(member)
         self._renew(member, for_browser)
         self._note_reload()
 
@@ -199,12 +201,32 @@ class Cluster:
     def _add(self, member: Member, for_browser: bool = False) -> str:
         """Add a member's folder with its key and certificates; return its installed path."""
         self.roster.add(member)
+        self._check_rules_for(member)
         folder, key = self.root / member.name, certificates.new_key()
         self.changes.add_folder(folder)
         self.changes.put(folder / ini.KEY, certificates.pem_of_key(key), SECRET_MODE)
         self._put_authority_certificate(folder)
         self._certify(member, key, for_browser)
         return self._installed(member.name)
+
+    def _check_rules_for(self, member: Member) -> None:
+        """Raise ConfigError if a service's `allow` rules name one of a member's hosts."""
+        for service in self.roster.having(Role.SERVICE) if member.hosts else ():
+            if os.path.isfile(path := self.root / service.name / ini.INI):
+                allow = ini.ListSetting(path, "server", "allow")
+                callers = " ".join(rule.partition("=")[2] for rule in allow.values or ())
+                self._refuse_hosts_among(callers.split(), allow.place, [member])
+
+    @staticmethod
+    def _refuse_hosts_among(callers: Sequence[str], place: str, members: list[Member]) -> None:
+        """Raise ConfigError if a caller is a host: each name in a certificate is an identity."""
+        for member in members:
+            # A name with a dot can be no identity, so such a rule is meant for that host.
+            for host in (each for each in member.hosts if each in callers and "." not in each):
+                raise ConfigError(
+                    f"{place}: {host} is a caller, and as a host of {member.name} it would let that"
+                    " one call too; use another name"
+                )
 
     def _renew(self, member: Member, for_browser: bool) -> None:
         """Certify a member's key again. With a new key, the two files would briefly not match."""

@@ -108,8 +108,9 @@ class Roster:
         _check_name(member)
         if known := next((each for each in self.members if each.name == member.name), None):
             raise ConfigError(
-                f"{member.name} exists already, with the role {known.role}; choose another name,"
-                " or renew its certificate with --renew"
+                f"{member.name} exists already, with the role {known.role}; to change its rights,"
+                " edit `register` in the centers' ini files or `allow` and `admins` in the"
+                " services'; to renew its certificate, pass --renew"
             )
         self.check_hosts(member)
         if member.role is Role.CENTER and len(self.having(Role.CENTER)) == CENTERS_MAX:
