@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from libevrpc.cli.dev.imports import record_loaded_modules
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import EvrpcError, UsageError
 from libevrpc.server.server import RpcServer, parts_of
@@ -24,7 +25,12 @@ def serve(load: Callable[[], RpcServer], settings: ServerSettings) -> None:
 
 def run(server: RpcServer) -> None:
     """Start the server, print its address, and serve until a signal stops it."""
-    server.run(started=lambda: print(f"listening on {server.address}", flush=True))
+
+    def started() -> None:
+        record_loaded_modules()
+        print(f"listening on {server.address}", flush=True)
+
+    server.run(started=started)
 
 
 def load_beside_probes(

@@ -15,9 +15,10 @@ import pytest
 from launch.process import HOST, wait_until
 
 from libevrpc import RpcClient, RpcError
-from libevrpc.cli.commands.dev import _labels_of
-from libevrpc.cli.dev.imports import ImportedFiles, ImportRecorder, stamp_of
+from libevrpc.cli.commands.dev import _labels_of, _notes_on_tls
+from libevrpc.cli.dev.imports import ImportedFiles, ImportRecorder, record_loaded_modules, stamp_of
 from libevrpc.cli.dev.log import LabelledLog
+from libevrpc.cli.dev.service import Service
 from libevrpc.cli.main import main
 from unit_test.support.pages import get
 
@@ -171,7 +172,7 @@ def test_services_call_each_other_and_only_those_with_an_edited_file_restart(ses
 
 
 @pytest.mark.slow
-def test_mistakes_are_shown_and_survived_and_flags_are_settings(session, folder):
+def test_mistakes_are_shown_and_survived_and_flags_are_settings(session, monkeypatch):
     def user():
         wait_until(lambda: "waiting for a change" in session.log, START_S)
         assert "SyntaxError" in session.log
@@ -181,14 +182,24 @@ def test_mistakes_are_shown_and_survived_and_flags_are_settings(session, folder)
         Path("shop/missing.py").write_text("PRICE = 5\n")
         with session.client(token_file="token") as client, session.client() as stranger:
             assert ":8899" not in session.lines()[0]
-            assert client.call("Stock.price") == 5
+            assert client.call("Front.price") == 5
             assert stranger.future("Stock.price").exception().code.name == "UNAUTHENTICATED"
+            with client.stream("Stock.ticks") as ticks:
+                helper = next(ticks)
+                searches.clear()
+                wait_until(lambda: searches.count("Stock") > 1, START_S)
+                os.kill(client.call("Stock.pid"), signal.SIGKILL)
+                wait_until(lambda: has_ended(helper), START_S)
 
+    searches, search = [], vars(Service)["_find_descendants"]
+    monkeypatch.setattr(
+        Service, "_find_descendants", lambda *a: search(*a) or searches.append(a[0].label)
+    )
     Path("shop/prices.py").write_text("PRICE = (\n")
     assert main(["keygen", "token", "token"]) == 0
     flags = "--token-file", "token", "--no-monitor-pages", "--tags", "a=1", "--reload"
     with socket.create_server((HOST, 8899)):
-        assert session.run("shop.stock:Stock", *OWN_HOST, *flags, user=user) == 0
+        assert session.run("shop.stock:Stock", "front:Front", *OWN_HOST, *flags, user=user) == 0
     assert "/docs" not in session.log
 
 
@@ -210,27 +221,28 @@ def test_a_wrong_command_is_one_line(session, words, named):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP, signal.SIGKILL])
 def test_no_process_outlives_the_command(folder, number):
-    words = [sys.executable, "-m", "libevrpc", "dev", "front:Front", *OWN_HOST]
+    starter = "env", "--default-signal=HUP", sys.executable  # The tests may run under nohup.
+    words = [*starter, "-m", "libevrpc", "dev", "front:Front", *OWN_HOST]
     streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     environment = os.environ | {"TMPDIR": str(folder / "temporary")}
     with psutil.Popen(words, env=environment, start_new_session=True, **streams) as command:
         assert command.stdout.readline().startswith(b"cluster at center://")
         center, service = command.children()
-        # A terminal sends Ctrl-C to all processes.
-        (os.killpg if number == signal.SIGINT else os.kill)(command.pid, number)
+        # A terminal sends its signals to all processes.
+        (os.kill if number == signal.SIGKILL else os.killpg)(command.pid, number)
         assert b"Traceback" not in command.stdout.read()
-        assert command.wait() == (0 if number == signal.SIGINT else -number)
+        assert command.wait() == (-number if number == signal.SIGKILL else 0)
+    assert number == signal.SIGKILL or not list((folder / "temporary").iterdir())
     wait_until(lambda: has_ended(center.pid) and has_ended(service.pid), START_S)
 
 
 def test_imports_are_recorded_however_they_are_made(folder, monkeypatch):
-    monkeypatch.setattr(sys, "meta_path", sys.meta_path.copy())
     monkeypatch.syspath_prepend(folder)
     files = ImportedFiles(folder / "record", [str(folder / "absent")])
     files.reset()
-    recorder = ImportRecorder(str(files.record))
+    monkeypatch.setattr(sys, "meta_path", [ImportRecorder(str(files.record)), *sys.meta_path])
     Path("broken.py").write_text("(")
     with pytest.raises(SyntaxError):
         __import__("broken")
@@ -239,7 +251,7 @@ def test_imports_are_recorded_however_they_are_made(folder, monkeypatch):
     by_path = type(sys)("by_path")
     by_path.__file__ = "late.py"
     monkeypatch.setitem(sys.modules, "by_path", by_path)
-    recorder.record_loaded()
+    record_loaded_modules()
     assert files.changed(stamp_of) == files.added() == []
     for name in ("broken.py", "late.py", "front.py", "new.py", "shop.db"):
         Path(name).write_text("# edited")
@@ -258,3 +270,9 @@ def test_a_long_log_is_not_held_back(capsys):
         assert bool(capsys.readouterr().err) is (number > 1000)
         log.write("A", "text")
     assert capsys.readouterr().err == "A      | text\n"
+
+
+def test_tls_on_one_side_only_is_noted():
+    assert [*_notes_on_tls(False, False)] == []
+    assert ["REGISTRY_TLS=off" in each for each in _notes_on_tls(True, True)] == [True]
+    assert ["only the clients" in each for each in _notes_on_tls(False, True)] == [True]

@@ -5,10 +5,11 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
+import signal
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from importlib.util import cache_from_source, find_spec
 from pathlib import Path
@@ -17,8 +18,8 @@ from typing import TYPE_CHECKING
 from libevrpc.cli.commands import serve
 from libevrpc.cli.loading import split_target
 from libevrpc.cli.output import ExitStatus
-from libevrpc.config.loading import PREFIX, TARGET_VARIABLE, load_settings
-from libevrpc.config.settings import ServerSettings, rules_of, tls_mode
+from libevrpc.config.loading import CONFIG_VARIABLE, PREFIX, TARGET_VARIABLE, load_settings
+from libevrpc.config.settings import ClientSettings, ServerSettings, rules_of, tls_mode
 from libevrpc.errors import UsageError
 from libevrpc.net.addresses import format_address, is_host_name, parse_endpoint
 from libevrpc.net.listener import is_loopback
@@ -54,12 +55,14 @@ def run(given: argparse.Namespace) -> ExitStatus:
 
     arguments = {"drain_s": _DRAIN_S} | serve.settings_in(given)
     settings = load_settings(ServerSettings, config=given.config, arguments=arguments)
+    of_clients = load_settings(ClientSettings)
     host = _host_of(settings.listen if given.listen else (), len(given.targets))
     labels = _labels_of(given.targets)
     log = LabelledLog(labels)
     services: list[Service] = []
     with contextlib.ExitStack() as stack:
-        signals = stack.enter_context(StopSignals(partial(_abort, services)))
+        signals = stack.enter_context(StopSignals(partial(_kill, services)))
+        _stop_with_terminal(stack)
         stack.callback(log.close)
         stack.callback(log.release)
         temporary = tempfile.TemporaryDirectory(prefix="libevrpc-dev-", ignore_cleanup_errors=True)
@@ -68,13 +71,12 @@ def run(given: argparse.Namespace) -> ExitStatus:
         stack.callback(center.stop)
         target = f"center://{center.address}"
         has_tls = tls_mode(settings) != "off"
-        if has_tls:
-            text = f"the center has no TLS: give your clients {PREFIX}CLIENT_REGISTRY_TLS=off"
+        for text in _notes_on_tls(has_tls, tls_mode(of_clients) != "off"):
             log.write(OWN_LABEL, text)
         has_docs = settings.monitor_pages and _has_pages()
         launch = Launch(
             _flags_of(given, host, target),
-            _environment(target, folder),
+            _environment(target, folder, of_clients.token_file or settings.token_file),
             host,
             keeps_port=settings.processes == 1,  # Several would need the next ports as well.
             docs_url=f"{'https' if has_tls else 'http'}://{{}}/docs" if has_docs else "",
@@ -93,9 +95,24 @@ def run(given: argparse.Namespace) -> ExitStatus:
     return ExitStatus.OK
 
 
-def _abort(services: Sequence[Service]) -> None:
+def _stop_with_terminal(stack: contextlib.ExitStack) -> None:
+    """Let SIGHUP, which a closed terminal sends, stop the command in order; except under nohup."""
+    if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
+        signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
+        stack.callback(signal.signal, signal.SIGHUP, signal.SIG_DFL)
+
+
+def _kill(services: Sequence[Service]) -> None:
     for each in services:
-        each.abort()
+        each.kill()
+
+
+def _notes_on_tls(of_servers: bool, of_clients: bool) -> Iterator[str]:
+    if of_servers:
+        yield f"the center has no TLS: give your clients {PREFIX}CLIENT_REGISTRY_TLS=off"
+    if of_servers != of_clients:
+        side = "servers" if of_servers else "clients"
+        yield f"only the {side} have TLS, so calls between services fail; check {CONFIG_VARIABLE}"
 
 
 def _has_pages() -> bool:
@@ -155,7 +172,7 @@ def _flags_of(given: argparse.Namespace, host: str, target: str) -> list[str]:
     return flags
 
 
-def _environment(target: str, folder: Path) -> dict[str, str]:
+def _environment(target: str, folder: Path, token_file: str) -> dict[str, str]:
     """Return the variables of the services.
 
     Unlike flags, they also reach an `RpcServer` that the program makes. They win over the ini file,
@@ -166,6 +183,8 @@ def _environment(target: str, folder: Path) -> dict[str, str]:
     own = {f"{PREFIX}SERVER_{name}": value for name, value in (both | server).items()}
     own |= {f"{PREFIX}CLIENT_{name}": value for name, value in both.items()}
     own |= {TARGET_VARIABLE: target, "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
+    if token_file:  # The services could not call each other without it.
+        own[f"{PREFIX}CLIENT_TOKEN_FILE"] = os.path.abspath(token_file)
     inherited = dict(os.environ)
     inherited.pop(f"{PREFIX}CLIENT_TARGET", None)
     if sys.dont_write_bytecode and not os.path.exists(cache_from_source(serve.__file__)):

@@ -53,7 +53,12 @@ _USUAL = {
     "token_file": "file with the tokens that callers must send",
 }
 """The settings that the short help has, each with a text of one line."""
-_NOT_USUAL_FOR_DEV = "listen", "drain_s", "probe_listen", "registry"
+_OF_DEV = {
+    "listen": "HOST:0 chooses another loopback address for the cluster",
+    "drain_s": "time that calls get at a restart (default: 0.2)",
+    "registry": "further registries, beside the temporary center",
+}
+"""The settings that have another meaning or default in `dev`."""
 
 
 def add_arguments(
@@ -68,7 +73,8 @@ def add_arguments(
         metavar="MODULE:NAME",
         help="a class, an object, a factory or an RpcServer, such as shop:Shop or app/shop.py:Shop",
     )
-    parser.add_argument("--help-all", action=_HelpAll, nargs=0, help="show all options and exit")
+    about = "show all options and exit"
+    parser.add_argument("--help-all", action=_HelpAll, nargs=0, const=is_dev, help=about)
     reloads = argparse.SUPPRESS if is_dev else "restart when a Python file changes"
     parser.add_argument("--reload", action="store_true", help=reloads)
     parser.add_argument("--config", metavar="FILE", help="ini file with a section [server]")
@@ -100,9 +106,11 @@ def add_arguments(
             lists_choices = shows_all and rule.choices
             kind["metavar"] = "{" + ",".join(rule.choices) + "}" if lists_choices else "VALUE"
         text = argparse.SUPPRESS
-        if shows_all:
+        if is_dev and name in _OF_DEV:
+            text = _OF_DEV[name]
+        elif shows_all:
             text = f"{rule.about} (default: {shown or 'empty'})".replace("%", "%%")
-        elif name in _USUAL and not (is_dev and name in _NOT_USUAL_FOR_DEV):
+        elif name in _USUAL:
             text = _USUAL[name].format(shown)
         add(f"--{name.replace('_', '-')}", help=text, **kind)
 
@@ -119,8 +127,9 @@ class _HelpAll(argparse.Action):
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
         signals = "SIGTERM stops the server. SIGHUP replaces its processes, if it has several."
-        whole = argparse.ArgumentParser(parser.prog, description=parser.description, epilog=signals)
-        add_arguments(whole, shows_all=True)
+        whole = argparse.ArgumentParser(parser.prog, description=parser.description)
+        whole.epilog = None if self.const else signals
+        add_arguments(whole, shows_all=True, is_dev=self.const)
         whole.print_help()
         parser.exit()
 
@@ -133,15 +142,13 @@ def run(given: argparse.Namespace) -> ExitStatus:
     """
     from libevrpc.cli import serving
     from libevrpc.cli.children import end_with_pipe
-    from libevrpc.cli.dev.imports import ImportRecorder
+    from libevrpc.cli.dev.imports import ImportRecorder, record_loaded_modules
     from libevrpc.server.server import RpcServer
 
     def load() -> RpcServer:
         sys.path.insert(0, os.getcwd())
         edition = load_settings(ServerSettings, config=given.config, arguments=arguments).edition
         found = [each for target in given.targets for each in load_objects(target, edition)]
-        if recorder is not None:
-            recorder.record_loaded()
         start_logging(given, _LOG_FORMAT)  # only now, so that a program's own set-up counts
         made.append(_server_for(found, given.config, arguments))
         return made[0]
@@ -152,7 +159,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
         return made[0]
 
     made: list[RpcServer] = []
-    recorder = ImportRecorder(given.imports_file) if given.imports_file else None
+    if given.imports_file:
+        sys.meta_path.insert(0, ImportRecorder(given.imports_file))
     arguments = settings_in(given)
     if "edition" in arguments:  # It is also for the clients and the server that the program makes.
         os.environ[EDITION_VARIABLE] = arguments["edition"]
@@ -177,10 +185,11 @@ def run(given: argparse.Namespace) -> ExitStatus:
         else:
             serving.serve(load, settings)
     except Exception as exc:
+        record_loaded_modules()
         if serving.explains_itself(exc):
             raise
         # It is the program's own, and `main` would show some kinds without their place.
-        _print_traceback(exc, is_short=recorder is not None)
+        _print_traceback(exc, is_short=bool(given.imports_file))
         return ExitStatus.FAILED
     return ExitStatus.OK
 

@@ -28,13 +28,12 @@ def stamp_of(path: str) -> str:
 class ImportRecorder:
     """Notes the file of each module before it is loaded, so that even a failed import is known.
 
-    It adds itself to `sys.meta_path`, and only asks the finders behind it there. A thread that
+    It is a finder of `sys.meta_path` that only asks the finders behind it. A thread that
     watched `sys.modules` would miss quick edits, and would keep a server from forking.
     """
 
     def __init__(self, path: str) -> None:
         self._path = path
-        sys.meta_path.insert(0, self)
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -61,6 +60,13 @@ class ImportRecorder:
         # The processes of a server share the file, so their lines go in one unbuffered write.
         with contextlib.suppress(OSError), open(self._path, "ab", buffering=0) as record:
             record.write("".join(lines).encode())
+
+
+def record_loaded_modules() -> None:
+    """Do `record_loaded` if this process has an `ImportRecorder`."""
+    for finder in sys.meta_path:
+        if isinstance(finder, ImportRecorder):
+            finder.record_loaded()
 
 
 class ImportedFiles:

@@ -25,6 +25,7 @@ from libevrpc.config.loading import PREFIX
 from libevrpc.net.addresses import format_address
 
 _LISTENING = re.compile(r"listening on (\S+?)(?::(\d{1,5}))?")
+_SEARCH_EVERY_S = 1.0
 _LAST_LINES_S = 0.5
 """How long the end of a service's output is awaited. Its own children may hold the pipe."""
 
@@ -69,7 +70,8 @@ class Service:
         self._port = 0
         self._child: Child | None = None
         self._reader: threading.Thread | None = None
-        self._descendants: list[psutil.Process] = []
+        self._descendants: set[psutil.Process] = set()
+        self._search_at_s = 0.0
 
     @property
     def is_running(self) -> bool:
@@ -107,21 +109,30 @@ class Service:
 
     def take_status(self) -> int | None:
         """Return the exit status of a process that has ended by itself, once."""
-        if self._child is None or (status := self._child.process.poll()) is None:
+        if self._child is None:
             return None
-        self.finish(0.0)
+        if (status := self._child.process.poll()) is not None:
+            self.finish(0.0)
+        elif monotonic_s() >= self._search_at_s:
+            self._find_descendants(self._child)
         return status
 
-    def abort(self) -> None:
-        """Let a stop end at once. A signal handler may call it."""
+    def _find_descendants(self, child: Child) -> None:
+        """Note the processes that the service has started; after a crash, nothing leads to them."""
+        self._search_at_s = monotonic_s() + _SEARCH_EVERY_S
+        self._descendants = {each for each in self._descendants if each.is_running()}
+        with contextlib.suppress(psutil.Error):
+            self._descendants.update(psutil.Process(child.process.pid).children(recursive=True))
+
+    def kill(self) -> None:
+        """Kill the process, even if it hangs. A signal handler may call it."""
         if (child := self._child) is not None:
             child.process.kill()
 
     def ask_to_stop(self) -> None:
         """Let the process begin its stop."""
         if self._child is not None:
-            with contextlib.suppress(psutil.Error):
-                self._descendants = psutil.Process(self._child.process.pid).children(recursive=True)
+            self._find_descendants(self._child)
             self._child.ask_to_stop()
 
     def finish(self, timeout_s: float) -> None:
