@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -9,17 +10,20 @@ import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
 from launch.process import HOST, wait_until
 
-from libevrpc import RpcClient, RpcError
+from libevrpc import EvrpcError, RpcClient, RpcError
 from libevrpc.cli.commands.dev import _labels_of, _notes_on_tls
+from libevrpc.cli.dev import center, supervisor
 from libevrpc.cli.dev.imports import ImportedFiles, ImportRecorder, record_loaded_modules, stamp_of
 from libevrpc.cli.dev.log import LabelledLog
 from libevrpc.cli.dev.service import Service
 from libevrpc.cli.main import main
+from unit_test.support.clock import FakeClock
 from unit_test.support.pages import get
 
 pytestmark = [pytest.mark.live, pytest.mark.spread, pytest.mark.timeout(180)]
@@ -229,13 +233,13 @@ def test_no_process_outlives_the_command(folder, number):
     environment = os.environ | {"TMPDIR": str(folder / "temporary")}
     with psutil.Popen(words, env=environment, start_new_session=True, **streams) as command:
         assert command.stdout.readline().startswith(b"cluster at center://")
-        center, service = command.children()
+        children = command.children()
         # A terminal sends its signals to all processes.
         (os.kill if number == signal.SIGKILL else os.killpg)(command.pid, number)
         assert b"Traceback" not in command.stdout.read()
         assert command.wait() == (-number if number == signal.SIGKILL else 0)
     assert number == signal.SIGKILL or not list((folder / "temporary").iterdir())
-    wait_until(lambda: has_ended(center.pid) and has_ended(service.pid), START_S)
+    wait_until(lambda: [has_ended(each.pid) for each in children] == [True, True], START_S)
 
 
 def test_imports_are_recorded_however_they_are_made(folder, monkeypatch):
@@ -276,3 +280,46 @@ def test_tls_on_one_side_only_is_noted():
     assert [*_notes_on_tls(False, False)] == []
     assert ["REGISTRY_TLS=off" in each for each in _notes_on_tls(True, True)] == [True]
     assert ["only the clients" in each for each in _notes_on_tls(False, True)] == [True]
+
+
+def test_a_terminal_gets_coloured_labels(capsys, monkeypatch):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.setenv("TERM", "xterm")
+    for no_colour, line in (("", "\x1b[32mA      |\x1b[0m text\n"), ("1", "A      | text\n")):
+        monkeypatch.setenv("NO_COLOR", no_colour)
+        log = LabelledLog(["A"])
+        log.write("A", "text")
+        log.release()
+        assert capsys.readouterr().err == line
+
+
+def test_a_center_that_cannot_start_is_one_line(session, monkeypatch):
+    monkeypatch.setattr(center, "_TRIES_MAX", 1)
+    with socket.create_server((HOST, 8897)):
+        # Another program takes the port after it was found to be free.
+        monkeypatch.setattr(center, "free_port", lambda _, usual=0: 8897 if usual else 8896)
+        assert session.run("front:Front", *OWN_HOST) == 2
+    [line] = session.log.splitlines()
+    assert re.match(r"libevrpc: the center cannot start: .*in use", line)
+
+
+def test_the_first_line_waits_for_ready_servers_but_not_for_ever_for_absent_ones(monkeypatch):
+    def server_states():
+        asked.append(answers.pop(0))
+        clock.advance(3)
+        return asked[-1]
+
+    answers, asked, announced = [["NOT_READY"]] * 3 + [[]], [], []
+    monkeypatch.setattr(supervisor, "monotonic_s", clock := FakeClock())
+    fake, log = Mock(has_ended=False, server_states=server_states), Mock()
+    service = Mock(**{"take_status.return_value": None, "files.changed.return_value": []})
+
+    def announce():
+        announced.append(len(asked))
+        fake.has_ended = True
+
+    watch = supervisor.Supervisor(fake, [service], log, servers=1, restart_s=1, announce=announce)
+    with pytest.raises(EvrpcError, match="the center has ended"):
+        watch.run(Mock(**{"arrived.wait.return_value": False}))
+    assert announced == [4]
+    assert "not every server has registered" in log.write.call_args.args[1]

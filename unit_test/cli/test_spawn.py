@@ -389,7 +389,7 @@ def test_restarts_follow_a_link_to_the_next_release(tmp_path, monkeypatch, start
         (tmp_path / "next").replace(current)
 
     def versions():
-        with contextlib.suppress(RpcError, OSError):
+        with contextlib.suppress(RpcError, OSError, ConfigError):  # A new child has no address yet.
             return sorted(each[2] for each in ask_each(program, "Model.who"))
 
     current = tmp_path / "current"

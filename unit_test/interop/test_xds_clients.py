@@ -91,7 +91,11 @@ def start(tmp_path):
 def test_clients_follow_weights_shares_new_servers_drains_and_restarts(start):
     site = start(CALM)
     site.cluster.leader()
-    site.start_clients()  # before their service exists
+    # They start before their service exists. grpcio waits 15 s for it, which a busy machine may
+    # need to start Node, so that comes first.
+    site.start_clients(kinds=["node"])
+    wait_until(lambda: sum(site.streams().values()) == 1)
+    site.start_clients(kinds=["grpcio"])
     wait_until(lambda: sum(site.streams().values()) == len(KINDS))
     addresses = dict(zip("abc", (f"{HOST}:{port}" for port in free_ports(3, HOST)), strict=True))
     weights = {"a": 1, "b": 2, "c": 5}

@@ -42,7 +42,10 @@ class TemporaryCenter:
                 break
             self._child.stop(_STOP_S)
         else:
-            raise ConfigError(f"the center cannot start: {first_line or 'see its log'}")
+            if first_line:  # Its log has only the same reason.
+                log.close()
+            reason = first_line.removeprefix("refused: ") or "see its log"
+            raise ConfigError(f"the center cannot start: {reason}")
         self.address = format_address(host, port)
         # The caller's settings, such as those of TLS, are for the services.
         self._client = RpcClient(self.address, tls="off", token_file="", wire="prpc", **INTERNAL)

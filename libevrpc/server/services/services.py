@@ -123,7 +123,8 @@ def _doc_of(handler: Callable[..., Any], method: MethodDescriptor) -> str:
 
     Descriptors have no comments, but generated base classes have them as their docstrings.
     """
-    if not inspect.isroutine(handler):  # A `partial` has only the docstring of its class.
+    # A `partial` has only the docstring of its class. From Python 3.14 on, it counts as a routine.
+    if isinstance(handler, partial) or not inspect.isroutine(handler):
         return ""
     doc = inspect.getdoc(handler) or ""
     is_filler = doc in (_GRPCIO_WITHOUT_COMMENT, method.full_name)  # of a method without a comment
