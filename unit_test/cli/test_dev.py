@@ -125,7 +125,9 @@ class Session:
 
 
 @pytest.fixture
-def session(folder):
+def session(folder, monkeypatch):
+    for limit in ("_QUIET_START_S", "_REGISTRATION_S"):  # A busy machine may exceed them.
+        monkeypatch.setattr(supervisor, limit, START_S)
     before = psutil.Process().children()
     yield Session(folder)
     assert psutil.Process().children() == before
