@@ -47,7 +47,7 @@ class Stock:
         return os.getpid()
 
     def ticks(self):
-        yield subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"]).pid
+        yield subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"]).pid
         threading.Event().wait()
 """,
     "front.py": """
@@ -155,7 +155,7 @@ def test_services_call_each_other_and_only_those_with_an_edited_file_restart(ses
             assert client.call("Front.price") == client.call("Stock.price") == 1
             front, port = client.call("Front.pid"), client.endpoints("Stock")[0].port
 
-            Path("late.py").write_text("VALUE = 2\n")  # Nobody has imported it yet.
+            Path("late.py").write_text("VALUE = 2\n")  # No service has imported this file yet.
             with client.stream("Stock.ticks") as ticks:
                 helper = next(ticks)
                 Path("shop/prices.py").write_text("PRICE = 2\n")  # The size is the same.
@@ -263,6 +263,24 @@ def test_imports_are_recorded_however_they_are_made(folder, monkeypatch):
         Path(name).write_text("# edited")
     assert [Path(each).name for each in files.changed(stamp_of)] == ["broken.py", "late.py"]
     assert files.added() == [str(folder / "new.py")]
+
+
+def test_an_edit_within_the_same_second_does_not_run_from_old_bytecode(folder, monkeypatch):
+    def imported_value():
+        files.reset()
+        value = __import__("late").VALUE
+        del sys.modules["late"]
+        return value
+
+    files = ImportedFiles(folder / "record", [])
+    monkeypatch.syspath_prepend(folder)
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    monkeypatch.setattr(sys, "meta_path", [ImportRecorder(str(files.record)), *sys.meta_path])
+    os.utime("late.py", (1000.0, 1000.0))
+    assert imported_value() == 1
+    Path("late.py").write_text("VALUE = 2\n")
+    os.utime("late.py", (1000.5, 1000.5))
+    assert imported_value() == 2
 
 
 def test_labels_are_short_and_distinct():

@@ -33,7 +33,7 @@ _DRAIN_S = 0.2
 _RESTART_EXIT_S = 0.8
 """How long a service may take beyond its drain to stop for a restart, until it is killed."""
 _LAST_EXIT_S = 10.0
-"""The same at the end of the command, where nobody waits for new code."""
+"""How long a service may take beyond its drain when the command ends, until it is killed."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -86,10 +86,10 @@ class ImportedFiles:
 
     def reset(self) -> None:
         """Prepare for a start of the service."""
-        for path in self.changed(stamp_of):
+        for path in self._bytecode.keys() & self.changed(stamp_of):
             # Python trusts bytecode whose source has the same size and the same second (PEP 552).
             with contextlib.suppress(OSError):
-                os.unlink(self._bytecode.get(path) or "")
+                os.unlink(self._bytecode[path])
         self.record.write_bytes(b"")
         self._read_bytes = 0
         self._stamps.clear()
