@@ -15,17 +15,17 @@ from pathlib import Path
 OLDEST = (3, 11)
 NEWEST = (3, 15)
 INSTALLED = Path(__file__).resolve().parents[2] / ".services"
-"""Where `make services` puts the versions that Debian lacks."""
+"""Where `make services` puts a quick build of each version."""
 PROBE = "import ensurepip, sys, venv; print(*sys.version_info[:2])"
 
 
 def candidates() -> Iterator[str]:
-    """Yield programs that may be interpreters: from PATH, `make services` and pyenv."""
+    """Yield programs that may be interpreters: from `make services`, PATH and pyenv."""
+    yield from map(str, sorted(INSTALLED.glob("python*/bin/python3")))
     for minor in range(OLDEST[1], NEWEST[1] + 1):
         found = shutil.which(f"python3.{minor}")
         if found:
             yield found
-    yield from map(str, sorted(INSTALLED.glob("python*/bin/python3")))
     pyenv = shutil.which("pyenv")
     if pyenv:
         answer = subprocess.run([pyenv, "root"], capture_output=True, text=True, check=False)
@@ -45,6 +45,8 @@ def version_of(program: str) -> tuple[int, ...] | None:
 def main() -> None:
     by_version: dict[tuple[int, ...], str] = {}
     for program in candidates():
+        if len(by_version) > NEWEST[1] - OLDEST[1]:  # every version is found
+            break
         version = version_of(program)
         if version is None:
             print(f"left out: {program} does not run, or makes no venv", file=sys.stderr)

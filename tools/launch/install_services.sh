@@ -65,12 +65,13 @@ install_kubernetes() {
     echo "make services: Kubernetes needs micromamba and conda-forge; its tests cannot run" >&2
 }
 
-# Debian lacks the newest versions of Python too.
+# Debian has only one version of Python. These builds are optimized by profile, so they need a
+# quarter less CPU time than those that pyenv makes by default.
 install_python() {
   local prefix=$services/python$1  # tools/checks/find_pythons.py looks here
-  if [ -x "$prefix/bin/python3" ] || "python$1" -c 'import ensurepip' 2>/dev/null; then return; fi
+  if [ -x "$prefix/bin/python3" ]; then return; fi
   from_conda_forge "$prefix" "python=$1" ||
-    echo "make services: Python $1 needs micromamba and conda-forge; no test will run on it" >&2
+    echo "make services: Python $1 needs micromamba and conda-forge; tests will look for it in PATH" >&2
 }
 
 # The messages of xDS are the tests' oracle. They stay out of the venv, where their folder `google`
@@ -93,7 +94,7 @@ for package in "${packages[@]}"; do
 done
 if [ "${1-}" = --missing ]; then echo "${missing[@]}"; exit; fi
 # These installs run beside apt, which uses only one core and none of their files.
-{ install_consul; install_kubernetes; install_python 3.14; install_python 3.15; } &
+{ install_consul; install_kubernetes; for version in 3.{11..15}; do install_python "$version"; done; } &
 trap wait EXIT
 if [ ${#missing[@]} = 0 ]; then install_xds; echo "installed already: ${packages[*]}"; exit; fi
 command -v apt-get >/dev/null || fail "no apt-get here: install these yourself: ${missing[*]}"
