@@ -10,6 +10,9 @@ pytest=(-m pytest -q -n 4 --dist loadgroup --no-loadscope-reorder)
 unset LIBEVRPC_PURE
 require_plane() { "$1" --version; "$1" -m libevrpc.cli --version 2>&1 | grep -x 'data plane: C'; }
 
+# Compile these tests once; else each worker would. The run itself reports errors.
+compile_tests() { "$1" -m pytest --collect-only "${@:2}" >/dev/null || true; }
+
 # Print the python of a venv for that version, or that of .venv if no other interpreter has it.
 python_for() {
   local found
@@ -31,27 +34,33 @@ if [ $# = 0 ]; then
   fi
   oldest=$(python_for 3.11)
   require_plane "$oldest"
-  "$oldest" "${pytest[@]}" -m 'live or virtual' unit_test/{call,channel,client,contract,net,protocols,server} \
-    --ignore unit_test/contract/test_run.py
+  calls=(unit_test/{call,channel,client,contract,net,protocols,server} --ignore unit_test/contract/test_run.py)
+  compile_tests "$oldest" "${calls[@]}"
+  "$oldest" "${pytest[@]}" -m 'live or virtual' "${calls[@]}"
   "$oldest" "${pytest[@]}" unit_test/native
   # These depend most on the interpreter: on its C API, its futures, asyncio and its bytecode.
   newest=$(python_for 3.15)
   require_plane "$newest"
   "$newest" "${pytest[@]}" -m 'live and not slow' unit_test/native \
     unit_test/{client/test_futures,call/test_async,call/test_intercepted_replies,contract/test_clients}.py
-  set -- "${pytest[@]}" unit_test/native \
-    unit_test/{client/test_stress,net/test_tls,server/test_plain_requests,server/test_workers}.py \
-    unit_test/{server/test_asyncio_reads,tools/test_fuzz_http2,tools/test_fuzz_wires}.py
 fi
 
 cp -r libevrpc center samples tools unit_test setup.cfg "$copy"
 cd "$copy"
+export PYTHONPATH=$copy
+if [ $# = 0 ]; then
+  sanitized=(unit_test/native
+    unit_test/{client/test_stress,net/test_tls,server/test_plain_requests,server/test_workers}.py
+    unit_test/{server/test_asyncio_reads,tools/test_fuzz_http2,tools/test_fuzz_wires}.py)
+  compile_tests "$python" "${sanitized[@]}"  # before the sanitizers slow Python down
+  set -- "${pytest[@]}" "${sanitized[@]}"
+fi
 folder=libevrpc/native
 rm -f "$folder"/_native.*.so
 cc -g -O1 -Wall -Wextra -Werror -fsanitize=address,undefined -fno-sanitize-recover=all -shared -fPIC \
   -isystem "$include" "$folder"/*.c -lm -o "$folder/_native.so"
 # Python's own allocator would hide errors. The interpreter does not free all at its end.
-export PYTHONPATH=$copy PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0
+export PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0
 LD_PRELOAD=$(cc -print-file-name=libasan.so)
 export LD_PRELOAD
 require_plane "$python"
