@@ -24,7 +24,7 @@ from launch.process import keep_compiled
 
 TOGETHER = {
     "zookeeper": ("zookeeper_kept", "zookeeper_cluster_kept"),
-    "etcd": ("etcd_kept", "etcd_cluster_kept"),
+    "etcd": ("etcd_kept",),
     "mariadb": ("mariadb_kept",),
 }
 """Group -> fixtures of `support.services` that the session keeps."""

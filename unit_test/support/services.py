@@ -61,9 +61,9 @@ def etcd_kept(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]
         yield cluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def etcd_cluster_kept(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
-    """Give a cluster of three for the session."""
+    """Give a cluster of three for one file: its quick heartbeats take CPU time while it idles."""
     require(etcd_kind.missing())
     with EtcdCluster(tmp_path_factory.mktemp("etcd-cluster"), 3) as cluster:
         yield cluster
