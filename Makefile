@@ -40,7 +40,7 @@ export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-full test-plane test-faults test-dist test-all test-old test-pydantic test-released test-windows check fmt \
-	docs dist ladder network inference bench sim services install clean python
+	docs dist ladder network inference bench sim services install clean python venv-for-ci
 
 help:
 	@echo 'make demo         run a cluster under load, and kill its centers and servers'
@@ -92,6 +92,13 @@ $(VENV)/.for-%: $(BUILD) | python
 	@$(call install,$(VENV),$*)
 	@touch $@
 
+# Installs all that .ci/run needs in one step, and with uv, which takes a fraction of pip's time.
+venv-for-ci: python
+	@test -x $(BIN)/python || '$(PYTHON)' -m venv $(VENV)
+	@$(BIN)/python -m pip install --quiet uv
+	@$(BIN)/uv pip install --quiet --python $(VENV) --editable '.[$(TEST_EXTRAS),docs,dist]'
+	@touch $(STAMP) $(VENV)/.for-docs $(VENV)/.for-dist
+
 demo: $(VENV)/.for-demo
 	@$(call need,tools/demo.py)
 	@$(BIN)/python tools/demo.py
@@ -109,14 +116,15 @@ $(VENV)/.dataclasses: unit_test/support/compiled_dataclasses.py $(STAMP)
 	  echo 'import os; os.getenv("LIBEVRPC_TEST_COMPILED") and __import__("compiled_dataclasses").install()' \
 	    > "$$site/compiled_dataclasses.pth"
 	@touch $@
+test test-full test-faults test-released: export LIBEVRPC_TEST_COMPILED := $(CURDIR)/$(VENV)/dataclasses
+test test-full test-faults test-released: $(VENV)/.dataclasses
 
 test: SUITE += $(if $(COVERAGE),,-m 'not slow')
 test: MINUTES = $(if $(COVERAGE),twenty,ten)
 test-full: MINUTES = twenty
 test-full: export LIBEVRPC_TEST_MODEL := 1
 test-full: $(VENV)/.for-embeddings
-test test-full: export LIBEVRPC_TEST_COMPILED := $(CURDIR)/$(VENV)/dataclasses
-test test-full: $(VENV)/.dataclasses $(VENV)/.collected
+test test-full: $(VENV)/.collected
 	@$(if $(ARGS),,echo 'running the tests: up to $(MINUTES) minutes on two quiet cores' >&2)
 	@$(if $(COVERAGE),$(BIN)/coverage erase)
 	@$(if $(COVERAGE),LIBEVRPC_PURE=1 $(BIN)/coverage run,$(BIN)/python) -m pytest -p tools.checks.coverage_gate \
