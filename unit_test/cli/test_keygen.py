@@ -435,3 +435,11 @@ def test_a_host_does_not_pass_for_a_caller_that_has_no_identity_yet(keygen, refu
     refuse("identity keys/web --serves Web --hosts orders", "orders is a caller")
     refuse("identity keys/stock --renew --hosts orders", "orders is a caller")
     refuse("identity keys/web --serves Web --callers node", "as a host of stock")
+
+
+@pytest.mark.usefixtures("cluster")
+def test_a_caller_may_have_its_own_name_as_a_host(keygen):
+    keygen("identity keys/orders --serves Orders --hosts orders")
+    keygen("identity keys/pay --serves Pay --callers orders,web")
+    keygen("identity keys/web --serves Web --hosts web")
+    assert "allow = *=orders web" in Path("keys/pay/libevrpc.ini").read_text()

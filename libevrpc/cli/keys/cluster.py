@@ -222,7 +222,8 @@ class Cluster:
         """Raise ConfigError if a caller is a host: each name in a certificate is an identity."""
         for member in members:
             # A name with a dot can be no identity, so such a rule is meant for that host.
-            for host in (each for each in member.hosts if each in callers and "." not in each):
+            hosts = (each for each in member.hosts if each != member.name and "." not in each)
+            for host in (each for each in hosts if each in callers):
                 raise ConfigError(
                     f"{place}: {host} is a caller, and as a host of {member.name} it would let that"
                     " one call too; use another name"
