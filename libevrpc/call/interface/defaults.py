@@ -65,8 +65,13 @@ def digest_of(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()[:16]
 
 
-def concealed(plain: Plain) -> str:
-    """Return what stands for a constant that callers must not see."""
+def concealed(plain: Plain) -> Plain:
+    """Return what stands for a constant that callers must not see.
+
+    An object keeps the names of its fields, so that a new field is no change of its value.
+    """
+    if isinstance(plain, dict) and isinstance(fields := plain.get(FIELDS_KEY), dict):
+        return {FIELDS_KEY: {name: concealed(each) for name, each in fields.items()}}
     return f"<private {digest_of(json.dumps(plain).encode())}>"
 
 

@@ -305,3 +305,26 @@ class Shop(Api):
     assert "hunter2" not in repr(private)
     assert compare([version("'hunter2'", "'hunter2'")], [private]) == []
     assert compare([private], [version("...", "'other'")])[0].verdict.value == "breaks"
+
+
+def test_a_new_field_does_not_change_a_default_that_only_the_implementation_has() -> None:
+    def version(key: str, more: str = "") -> Service:
+        source = f"""
+@dataclasses.dataclass
+class Options:
+    key: str
+    {more}
+@libevrpc.service
+class Api:
+    def get(self, options: Options = ...) -> None: ...
+class Shop(Api):
+    def get(self, options=Options({key!r})): pass
+"""
+        return interface_of(modules_of(f"import dataclasses{source}")[0]["Shop"])
+
+    def verdicts(new: Service) -> set[str]:
+        return {each.verdict.value for each in compare([version("hunter2")], [new])}
+
+    assert "hunter2" not in repr(version("hunter2"))
+    assert "breaks" not in verdicts(version("hunter2", "fast: bool = False"))
+    assert "breaks" in verdicts(version("other", "fast: bool = False"))
