@@ -17,12 +17,14 @@ import pytest
 from launch.process import HOST, wait_until
 
 from libevrpc import EvrpcError, RpcClient, RpcError
-from libevrpc.cli.commands.dev import _labels_of, _notes_on_tls
+from libevrpc.cli.commands.dev import _environment, _labels_of, _notes_on_tls
 from libevrpc.cli.dev import center, supervisor
 from libevrpc.cli.dev.imports import ImportedFiles, ImportRecorder, record_loaded_modules, stamp_of
 from libevrpc.cli.dev.log import LabelledLog
 from libevrpc.cli.dev.service import Service
 from libevrpc.cli.main import main
+from libevrpc.config.loading import load_settings
+from libevrpc.config.settings import ClientSettings
 from unit_test.support.clock import FakeClock
 from unit_test.support.pages import get
 
@@ -297,9 +299,21 @@ def test_a_long_log_is_not_held_back(capsys):
 
 
 def test_tls_on_one_side_only_is_noted():
-    assert [*_notes_on_tls(False, False)] == []
-    assert ["REGISTRY_TLS=off" in each for each in _notes_on_tls(True, True)] == [True]
-    assert ["only the clients" in each for each in _notes_on_tls(False, True)] == [True]
+    assert [*_notes_on_tls("off", "off")] == []
+    for modes in ("required", "required"), ("optional", "off"):
+        assert ["REGISTRY_TLS=off" in each for each in _notes_on_tls(*modes)] == [True]
+    assert ["only the clients" in each for each in _notes_on_tls("off", "required")] == [True]
+
+
+def test_the_token_of_the_servers_replaces_none_of_a_client(tmp_path, monkeypatch):
+    (ini := tmp_path / "partner.ini").write_text(f"[client]\ntoken_file = {tmp_path}/theirs\n")
+    ours = str(tmp_path / "our #1")
+    for name, value in _environment("center://host:1", tmp_path, ours).items():
+        monkeypatch.setenv(name, value)
+    assert load_settings(ClientSettings).token_file == ours
+    assert load_settings(ClientSettings, config=ini).token_file == f"{tmp_path}/theirs"
+    monkeypatch.setenv("LIBEVRPC_CONFIG", str(ini))
+    assert _environment("center://host:1", tmp_path, ours)["LIBEVRPC_CONFIG"] == str(ini)
 
 
 def test_a_terminal_gets_coloured_labels(capsys, monkeypatch):

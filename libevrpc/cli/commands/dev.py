@@ -18,7 +18,13 @@ from typing import TYPE_CHECKING
 from libevrpc.cli.commands import serve
 from libevrpc.cli.loading import split_target
 from libevrpc.cli.output import ExitStatus
-from libevrpc.config.loading import CONFIG_VARIABLE, PREFIX, TARGET_VARIABLE, load_settings
+from libevrpc.config.loading import (
+    CONFIG_VARIABLE,
+    PREFIX,
+    TARGET_VARIABLE,
+    config_in,
+    load_settings,
+)
 from libevrpc.config.settings import ClientSettings, ServerSettings, rules_of, tls_mode
 from libevrpc.errors import UsageError
 from libevrpc.net.addresses import format_address, is_host_name, parse_endpoint
@@ -71,12 +77,12 @@ def run(given: argparse.Namespace) -> ExitStatus:
         stack.callback(center.stop)
         target = f"center://{center.address}"
         has_tls = tls_mode(settings) != "off"
-        for text in _notes_on_tls(has_tls, tls_mode(of_clients) != "off"):
+        for text in _notes_on_tls(tls_mode(settings), tls_mode(of_clients)):
             log.write(OWN_LABEL, text)
         has_docs = settings.monitor_pages and _has_pages()
         launch = Launch(
             _flags_of(given, host, target),
-            _environment(target, folder, of_clients.token_file or settings.token_file),
+            _environment(target, folder, settings.token_file),
             host,
             keeps_port=settings.processes == 1,  # Several would need the next ports as well.
             docs_url=f"{'https' if has_tls else 'http'}://{{}}/docs" if has_docs else "",
@@ -107,11 +113,12 @@ def _kill(services: Sequence[Service]) -> None:
         each.kill()
 
 
-def _notes_on_tls(of_servers: bool, of_clients: bool) -> Iterator[str]:
-    if of_servers:
+def _notes_on_tls(of_servers: str, of_clients: str) -> Iterator[str]:
+    """Yield what to know about these TLS modes."""
+    if of_servers != "off":
         yield f"the center has no TLS: give your clients {PREFIX}CLIENT_REGISTRY_TLS=off"
-    if of_servers != of_clients:
-        side = "servers" if of_servers else "clients"
+    if {of_servers, of_clients} == {"required", "off"}:
+        side = "servers" if of_clients == "off" else "clients"
         yield f"only the {side} have TLS, so calls between services fail; check {CONFIG_VARIABLE}"
 
 
@@ -183,8 +190,12 @@ def _environment(target: str, folder: Path, token_file: str) -> dict[str, str]:
     own = {f"{PREFIX}SERVER_{name}": value for name, value in (both | server).items()}
     own |= {f"{PREFIX}CLIENT_{name}": value for name, value in both.items()}
     own |= {TARGET_VARIABLE: target, "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
-    if token_file:  # The services could not call each other without it.
-        own[f"{PREFIX}CLIENT_TOKEN_FILE"] = os.path.abspath(token_file)
+    if token_file and not config_in(os.environ):
+        # The services could not call each other without it. A variable for the token would win
+        # over the ini file that a program gives a client, and so replace another cluster's token.
+        ini = folder / "clients.ini"
+        ini.write_text(f'[client]\ntoken_file = "{os.path.abspath(token_file)}"\n', "utf-8")
+        own[CONFIG_VARIABLE] = str(ini)
     inherited = dict(os.environ)
     inherited.pop(f"{PREFIX}CLIENT_TARGET", None)
     if sys.dont_write_bytecode and not os.path.exists(cache_from_source(serve.__file__)):
