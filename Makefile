@@ -40,7 +40,7 @@ export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-full test-plane test-faults test-dist test-all test-old test-pydantic test-released test-windows check fmt \
-	docs dist ladder network inference bench sim services install clean python venv-for-ci
+	docs dist ladder network inference bench sim services install clean python
 
 help:
 	@echo 'make demo         run a cluster under load, and kill its centers and servers'
@@ -93,11 +93,11 @@ $(VENV)/.for-%: $(BUILD) | python
 	@touch $@
 
 # Installs all that .ci/run needs in one step, and with uv, which takes a fraction of pip's time.
-venv-for-ci: python
+$(VENV)/.for-ci: $(BUILD) | python
 	@test -x $(BIN)/python || '$(PYTHON)' -m venv $(VENV)
 	@$(BIN)/python -m pip install --quiet uv
 	@$(BIN)/uv pip install --quiet --python $(VENV) --editable '.[$(TEST_EXTRAS),docs,dist]'
-	@touch $(STAMP) $(VENV)/.for-docs $(VENV)/.for-dist
+	@touch $(STAMP) $(VENV)/.for-docs $(VENV)/.for-dist $@
 
 demo: $(VENV)/.for-demo
 	@$(call need,tools/demo.py)
