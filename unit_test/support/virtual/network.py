@@ -14,6 +14,7 @@ import contextlib
 import errno
 import itertools
 import os
+import select
 import socket
 import uuid
 import weakref
@@ -92,7 +93,7 @@ class _Pipe:
         self._source_ended = False
         source.setblocking(False)
 
-    def move(self, now_s: float) -> float:
+    def move(self, now_s: float, is_readable: bool) -> float:
         """Deliver or take one packet; return when there may be more to do."""
         arrives_s = self._packets[0].arrives_s if self._packets else inf
         try:
@@ -106,10 +107,9 @@ class _Pipe:
         free_at_s = self._link.free_at_s[self._direction]
         if free_at_s > now_s:
             return min(free_at_s, arrives_s)
-        try:
-            self._take(now_s)
-        except BlockingIOError:
+        if not is_readable:
             return arrives_s
+        self._take(now_s)
         return now_s
 
     def _take(self, now_s: float) -> None:
@@ -153,6 +153,7 @@ class Network:
         self._prefix = f"\0{uuid.uuid4()} ".encode()
         self._ports = itertools.count(2001)
         self._dialled_s = weakref.WeakKeyDictionary()  # of the sockets that do not block
+        self._sources = select.epoll()  # One call asks them all, and most of them are idle.
         scheduler.move_bytes = self._move_bytes
 
     def install(self, patch) -> None:
@@ -170,10 +171,13 @@ class Network:
     def close(self) -> None:
         for link in self.links.values():
             link.disconnect()
+        self._sources.close()
 
     def _move_bytes(self) -> float:
         pipes = [pipe for link in self.links.values() if not link.is_cut for pipe in link.pipes]
-        return min([pipe.move(self._scheduler.now_s) for pipe in pipes], default=inf)
+        now_s, readable = self._scheduler.now_s, dict(self._sources.poll(0))
+        moved = [pipe.move(now_s, pipe.source.fileno() in readable) for pipe in pipes]
+        return min(moved, default=inf)
 
     def _name_of(self, address, suffix=""):
         """Return the abstract name of an address; `suffix` lets a second socket have it."""
@@ -226,6 +230,8 @@ class Network:
             connect(sock, self._name_of(address, port))
             client_side, _ = listener.accept()
         link.connections += 1
+        for side in (client_side, server_side):
+            self._sources.register(side, select.EPOLLIN)
         link.pipes.append(_Pipe(link, "to server", client_side, server_side))
         link.pipes.append(_Pipe(link, "to client", server_side, client_side))
 
