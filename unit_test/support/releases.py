@@ -7,13 +7,19 @@ import pytest
 from launch.process import ROOT
 
 
-def unpacked(commit, folder):
-    """Return a new folder within `folder` that has the packages of a commit."""
+def unpacked(commit, tmp_path):
+    """Return a folder beside `tmp_path` that has the packages of a commit. Do not change it.
+
+    The tests of a process share it, so that its modules are compiled only once.
+    """
+    packages = tmp_path.parent / commit
+    if packages.exists():
+        return packages
     words = ["git", "archive", commit, "libevrpc", "center"]
     archive = subprocess.run(words, cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"this checkout lacks the commit {commit}")
-    (packages := folder / commit).mkdir()
+    packages.mkdir()
     subprocess.run(["tar", "x"], cwd=packages, input=archive.stdout, check=True)
     return packages
 

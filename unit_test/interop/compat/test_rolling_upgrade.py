@@ -1,6 +1,7 @@
 """Centers, servers and clients of earlier commits, replaced one by one while clients call."""
 
 import json
+import os
 import re
 import subprocess
 
@@ -41,6 +42,9 @@ class MixedCluster(CenterCluster):
         super().__init__(folder, size)
         self.old = set(self.ids)
         self.packages = unpacked(commit, folder)
+        # Centers that start together would each compile the modules.
+        words, environment = self.python(True, "-c", "import center.__main__")
+        subprocess.run(words, env=os.environ | environment, check=True)
 
     def python(self, old, *words):
         python, variables = python_with(self.packages if old else ROOT)

@@ -82,10 +82,15 @@ def exchanged(packages, others):
     return json.loads(subprocess.check_output(command, input=given, env=os.environ | variables))
 
 
+@pytest.fixture(scope="module")
+def ours():
+    return exchanged(ROOT, {})
+
+
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("release", "unions"), [("34c4a97c", 0), ("93a85fa3", 22)])
-def test_requests_and_results_in_both_directions(release, unions, tmp_path):
-    released = exchanged(unpacked(release, tmp_path), exchanged(ROOT, {}))
+def test_requests_and_results_in_both_directions(release, unions, ours, tmp_path):
+    released = exchanged(unpacked(release, tmp_path), ours)
     assert released.keys() <= exchanged(ROOT, released).keys()
     assert len(released) > 30
     assert sum(key.startswith("union") for key in released) == unions
