@@ -15,12 +15,14 @@ from pathlib import Path
 OLDEST = (3, 11)
 NEWEST = (3, 15)
 INSTALLED = Path(__file__).resolve().parents[2] / ".services"
-"""Where `make services` puts a quick build of each version."""
+"""Where `make services` puts the versions that Debian lacks."""
 PROBE = "import ensurepip, sys, venv; print(*sys.version_info[:2])"
 
 
 def candidates() -> Iterator[str]:
-    """Yield programs that may be interpreters: from `make services`, PATH and pyenv."""
+    """Yield programs that may be interpreters: from the system, `make services`, PATH and pyenv."""
+    if own := shutil.which("python3", path="/usr/bin"):  # Many users have just this one.
+        yield own
     yield from map(str, sorted(INSTALLED.glob("python*/bin/python3")))
     for minor in range(OLDEST[1], NEWEST[1] + 1):
         found = shutil.which(f"python3.{minor}")

@@ -17,7 +17,7 @@ run() {
       --ignore=unit_test/encoding/{gob,test_typed_plans.py,test_typed_rounding.py,test_values.py})
     marks+=' or hypothesis'
     # The oldest Python has the most to do. At equal priority, it would end long after the others.
-    niceness=3
+    niceness=5
   fi
   folder=$(mktemp -d)  # runs that share pytest's own folder can fail while they clean it
   # The ignored tests would take a quarter of the time, and judge only weights and the source text.

@@ -16,6 +16,8 @@ packages=(
   golang-go             # TinyRPC's peer in Go: unit_test/interop/go (70 MB to load, 450 MB on disk)
   mariadb-server-core   # the database of Lars: unit_test/lars, tools/bench/lars.py
   musl-tools            # builds the data plane against musl: tools/checks/test_plane.sh
+  python3-venv          # Debian's own Python, with its older OpenSSL: tools/checks/find_pythons.py
+  python3-dev
   openssl               # the commands of the manual: unit_test/docs
   curl
   iproute2              # networks of our own: unit_test/faults, tools/measure/faults.py
@@ -69,7 +71,7 @@ install_kubernetes() {
 # quarter less CPU time than those that pyenv makes by default.
 install_python() {
   local prefix=$services/python$1  # tools/checks/find_pythons.py looks here
-  if [ -x "$prefix/bin/python3" ]; then return; fi
+  if [ -x "$prefix/bin/python3" ] || [ -x "/usr/bin/python$1" ]; then return; fi
   from_conda_forge "$prefix" "python=$1" ||
     echo "make services: Python $1 needs micromamba and conda-forge; tests will look for it in PATH" >&2
 }
