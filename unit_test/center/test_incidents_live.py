@@ -42,13 +42,18 @@ def test_six_incidents_in_a_browser(browser, tmp_path, capsys):
 
         wait_until(lambda: named() == guilty, LIMIT_S, lambda: f"{named()}, not {guilty}")
         assert samples(address)["center_service_faults_per_second", "canary.Stock"] > 0
-        assert main(["status", address]) == 0
-        assert (
-            f"TROUBLE deadlock.Stock at {guilty['deadlock'][1]}: stuck" in capsys.readouterr().out
-        )
-        assert main(["status", address, "--check", "--json"]) == 0
-        _, link = first_trouble(json.loads(capsys.readouterr().out), "deadlock.")
-        assert link == f"http://{guilty['deadlock'][1]}/rpcz"
+
+        def status(*options):
+            assert main(["status", address, *options]) == 0
+            return capsys.readouterr().out
+
+        def link():
+            return first_trouble(json.loads(status("--check", "--json")), "deadlock.")[1]
+
+        # All servers share this process, so on a busy machine they drop out of the map at times.
+        stuck = guilty["deadlock"][1]
+        wait_until(lambda: f"TROUBLE deadlock.Stock at {stuck}: stuck" in status(), LIMIT_S, status)
+        wait_until(lambda: link() == f"http://{stuck}/rpcz", LIMIT_S, status)
 
         browser.execute_cdp_cmd("Network.enable", {})
         headers = {"Authorization": f"Bearer {TOKEN}"}
