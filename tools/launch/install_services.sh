@@ -67,8 +67,8 @@ install_kubernetes() {
     echo "make services: Kubernetes needs micromamba and conda-forge; its tests cannot run" >&2
 }
 
-# Debian has only one version of Python. These builds are optimized by profile, so they need a
-# quarter less CPU time than those that pyenv makes by default.
+# Debian has only one version of Python. The builds of conda-forge are optimized by profile, so they
+# are quicker than those that pyenv makes by default.
 install_python() {
   local prefix=$services/python$1  # tools/checks/find_pythons.py looks here
   if [ -x "$prefix/bin/python3" ] || [ -x "/usr/bin/python$1" ]; then return; fi

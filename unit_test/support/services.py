@@ -3,7 +3,7 @@
 The processes are started when first asked for and kept for the session, because a JVM takes
 its time; each test gets them mended: the dead started again, the frozen continued, a leader
 found. Data of earlier tests are still there: use names of your own. Their logs stand below a
-failed test's report.
+failed test's report. The etcd cluster is kept only for one file.
 """
 
 from __future__ import annotations

@@ -114,7 +114,7 @@ def _kill(services: Sequence[Service]) -> None:
 
 
 def _notes_on_tls(of_servers: str, of_clients: str) -> Iterator[str]:
-    """Yield what to know about these TLS modes."""
+    """Yield warnings about the TLS modes of the servers and the clients."""
     if of_servers != "off":
         yield f"the center has no TLS: give your clients {PREFIX}CLIENT_REGISTRY_TLS=off"
     if {of_servers, of_clients} == {"required", "off"}:
@@ -191,8 +191,8 @@ def _environment(target: str, folder: Path, token_file: str) -> dict[str, str]:
     own |= {f"{PREFIX}CLIENT_{name}": value for name, value in both.items()}
     own |= {TARGET_VARIABLE: target, "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
     if token_file and not config_in(os.environ):
-        # The services could not call each other without it. A variable for the token would win
-        # over the ini file that a program gives a client, and so replace another cluster's token.
+        # The services need the token to call each other. A variable for the token would win over
+        # the ini file that a program gives a client, and so replace another cluster's token.
         ini = folder / "clients.ini"
         ini.write_text(f'[client]\ntoken_file = "{os.path.abspath(token_file)}"\n', "utf-8")
         own[CONFIG_VARIABLE] = str(ini)

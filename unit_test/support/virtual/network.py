@@ -153,7 +153,7 @@ class Network:
         self._prefix = f"\0{uuid.uuid4()} ".encode()
         self._ports = itertools.count(2001)
         self._dialled_s = weakref.WeakKeyDictionary()  # of the sockets that do not block
-        self._sources = select.epoll()  # One call asks them all, and most of them are idle.
+        self._sources = select.epoll()  # Most sockets are idle, so one call checks them all.
         scheduler.move_bytes = self._move_bytes
 
     def install(self, patch) -> None:
