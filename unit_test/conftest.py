@@ -21,6 +21,7 @@ pytest_plugins = [
     "unit_test.support.browser",  # uses support.services
     "unit_test.support.skips",
     "unit_test.support.speed",
+    "unit_test.support.type_checks",
     "unit_test.support.zone",
 ]
 if system.is_linux:  # These need epoll and abstract sockets.

@@ -212,13 +212,18 @@ class CenterCluster(Cluster):
         self.servers.append(process)
         return process.start()
 
-    def await_servers(self, *addresses: str, within_s: float = WAIT_S) -> float:
-        """Wait until every running center serves exactly these servers; returns the moment."""
+    def await_servers(
+        self, *addresses: str, within_s: float = WAIT_S, timed: bool = False
+    ) -> float:
+        """Wait until every running center serves exactly these servers; returns the moment.
+
+        The moment is exact enough for a measurement only if the wait is `timed`.
+        """
         wanted = sorted(addresses)
         wait_until(
             lambda: all(sorted(self.servers_at(each)) == wanted for each in self.running()),
             within_s,
             lambda: f"servers {wanted}\n{self.logs()}",
-            timed=True,
+            timed=timed,
         )
         return monotonic_s()

@@ -145,7 +145,7 @@ def fail_over(
         others = cluster.target(*(each for each in cluster.ids if each != own))
         stack.callback(named_server("new", others).stop)
         try:
-            return round(client.await_servers("new", within_s=within_s) - since_s, 2)
+            return round(client.await_servers("new", within_s=within_s, timed=True) - since_s, 2)
         except ServiceError:
             return None
         finally:

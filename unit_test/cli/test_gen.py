@@ -7,7 +7,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from launch.process import ROOT
 
 from libevrpc.cli.main import main
 
@@ -74,7 +73,7 @@ def protos(tmp_path, monkeypatch):
 
 
 def python(*words):
-    environ = {**os.environ, "MYPYPATH": str(ROOT), "PATH": str(Path(sys.executable).parent)}
+    environ = {**os.environ, "PATH": str(Path(sys.executable).parent)}
     done = subprocess.run(
         [sys.executable, *words], env=environ, capture_output=True, text=True, check=False
     )
@@ -82,15 +81,13 @@ def python(*words):
 
 
 @pytest.mark.slow
-def test_generated_modules_run_and_are_typed():
+def test_generated_modules_run_and_are_typed(mypy):
     assert main(["gen", "my-shop.proto", "-o", "api"]) == 0
     assert (
         " ".join(python("program.py").split())
         == r'UNIMPLEMENTED Gets """one""" \N. And more. Trailing.'
     )
-    found = python(
-        "-m", "mypy", "--strict", "--follow-imports=silent", "program.py", "api/my_shop_evrpc.py"
-    )
+    found = mypy(".", "program.py", "api/my_shop_evrpc.py").stdout
     wrong = {
         f"program.py:{n}" for n, line in enumerate(PROGRAM.split("\n"), 1) if "# wrong" in line
     }

@@ -1,13 +1,11 @@
 """Trees of .proto files as projects have them: with Google's imports, and with awkward names."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
 
 import google.protobuf
 import pytest
-from launch.process import ROOT
 
 from libevrpc import RpcServer
 from libevrpc.cli.descriptions import compiled_service
@@ -111,16 +109,13 @@ def save(files, root="my protos"):
 
 
 def python(*words):
-    environ = {**os.environ, "MYPYPATH": str(ROOT)}
-    done = subprocess.run(
-        [sys.executable, *words], cwd="out", env=environ, capture_output=True, check=False
-    )
+    done = subprocess.run([sys.executable, *words], cwd="out", capture_output=True, check=False)
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["stubs", ""])
-def test_the_stubs_of_awkward_trees_run_and_are_typed(run, package):
+def test_the_stubs_of_awkward_trees_run_and_are_typed(run, package, mypy):
     save(GOOGLE | NAMES)
     words = ["-Imy protos", f"-oout/{package}", *["--relative"] * bool(package)]
     written = run("gen", *words, "--json", "google/bus/bus.proto", "in/import.proto").json[
@@ -130,8 +125,8 @@ def test_the_stubs_of_awkward_trees_run_and_are_typed(run, package):
     for name, text in (("bus.py", GOOGLE_PROGRAM), ("shop.py", NAMES_PROGRAM)):
         Path("out", name).write_text(text.replace("HERE.", f"{package}." * bool(package)))
         python(name)
-    Path("out/mypy.ini").write_text("[mypy]\n[mypy-libevrpc.*]\nignore_errors = true\n")
-    python("-m", "mypy", "--strict", "--explicit-package-bases", ".")
+    done = mypy("out", "--explicit-package-bases", ".")
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_a_named_file_that_is_installed_gets_stubs_and_no_second_definition(run):

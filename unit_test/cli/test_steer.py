@@ -47,7 +47,7 @@ def load(target, method="Stock.owner", **settings):
     answers, failures, done = [], [], threading.Event()
 
     def call():
-        while not done.wait(0.001):
+        while not done.wait(0.005):
             try:
                 answers.append(client.call(method))
             except RpcError as exc:

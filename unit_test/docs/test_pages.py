@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import shutil
-import subprocess
-import sys
 
 import pytest
 
@@ -56,14 +53,10 @@ def test_a_page_works_as_it_stands(page, reader):
     follow(reader, page)
 
 
-def test_the_tutorial_works_and_its_programs_pass_strict_mypy(reader, cache):
+def test_the_tutorial_works_and_its_programs_pass_strict_mypy(reader, mypy):
     for page in TUTORIAL:
         follow(reader, page)
-    # Without a kept cache, each run would check all of libevrpc and protobuf again.
-    words = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", cache.mkdir("mypy"), "."]
-    # mypy cannot follow the import hook of an editable install.
-    environ = os.environ | {"PYTHONPATH": str(ROOT)}
-    done = subprocess.run(words, cwd=reader.folder, env=environ, capture_output=True, text=True)
+    done = mypy(reader.folder, ".")
     assert done.returncode == 0, done.stdout + done.stderr
 
 

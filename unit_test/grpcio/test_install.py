@@ -14,13 +14,14 @@ from launch.process import free_ports
 from center.embed import CenterNode
 from unit_test.grpcio.differential.oracle import serving
 from unit_test.support.grpcio_servers import handler, no_leak  # noqa: F401 - a fixture
-from unit_test.support.parallel import TRACING
+from unit_test.support.parallel import tracing
 from unit_test.support.proxy import connect_proxy
 from unit_test.support.rpc import WAIT_S
 
 pytestmark = [pytest.mark.live, pytest.mark.spread]
 
 RUN = sys.executable, "-m", "libevrpc", "run"
+TRACING = tracing("libevrpc/grpc", "libevrpc/cli")
 HELPERS = """
 import asyncio, os, sys
 from concurrent.futures import ThreadPoolExecutor

@@ -15,7 +15,7 @@ from unit_test.interop.clusters import CALM, Cluster, wait_until
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
-PAUSE_S = 0.002
+PAUSE_S = 0.01
 """Pause between two calls: short enough to notice any outage, yet it leaves the processor free."""
 GONE_S = 1.0
 """How long a stopped center must have been silent; the documented procedure waits ten seconds."""
@@ -116,7 +116,7 @@ def test_calls_go_on_while_the_list_changes(tmp_path: Path, steps: list[list[int
             cluster.await_servers(one, two, three)
             wait_until(lambda: load.servers() == 3, what="the client follows the new list")
             counted = load.calls
-            wait_until(lambda: load.calls > counted + 100)
+            wait_until(lambda: load.calls > counted + 50)
         assert not load.failures
 
 

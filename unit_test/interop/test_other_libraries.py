@@ -60,13 +60,12 @@ async def awaiting(client: aio.RpcClient, due: datetime) -> None:
 
 @pytest.mark.timeout(600)  # mypy needs 9 s alone, but can need over 200 s beside whole clusters
 @pytest.mark.parametrize("checker", ["mypy", "pyright"])
-def test_strict_checkers_accept_the_sample_and_find_mistakes(checker, tmp_path):
+def test_strict_checkers_accept_the_sample_and_find_mistakes(checker, tmp_path, mypy):
     for each in (ROOT / "samples/shop").glob("*.py"):
         shutil.copy(each, tmp_path)
     (tmp_path / "uses.py").write_text(USES)
     if checker == "mypy":
-        (tmp_path / "mypy.ini").write_text(f"[mypy]\nmypy_path = {ROOT}\nfollow_imports = silent\n")
-        done = python("-m", "mypy", "--strict", ".", cwd=tmp_path)
+        done = mypy(tmp_path, ".")
     else:
         settings = {"typeCheckingMode": "strict", "extraPaths": [str(ROOT)]}
         (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))

@@ -28,6 +28,8 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 CALLS = 6000
 """Clients draw at random. With so many calls, 3 points are 4.6 standard deviations or more."""
+PAUSE_MS = 30
+"""Pause between the calls of a client. At 10 ms, clients and servers use half of a core."""
 TRIES = 4
 """A limit of time must be kept in one of so many tries, since the machine may be busy."""
 
@@ -51,7 +53,7 @@ class Site:
     def start_clients(self, file=None, kinds=KINDS):
         file = file or bootstrap(self.folder / "bootstrap.json", self.cluster.target())
         for kind in kinds:
-            self.clients.append(XdsClient(kind, file).start())
+            self.clients.append(XdsClient(kind, file, PAUSE_MS).start())
             self.stack.callback(self.clients[-1].kill)
 
     def count(self, calls=0):

@@ -80,7 +80,7 @@ class CallLoad:
         wait_until(updated, WITHIN_S)
 
     def _call(self) -> None:
-        while not self._done.wait(0.002):
+        while not self._done.wait(0.01):
             try:
                 assert self.client.call(f"{self.service}.Sum", 1, 2) == 3
                 self.calls += 1

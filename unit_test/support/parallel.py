@@ -20,25 +20,38 @@ from typing import Any
 
 import pytest
 from _pytest.runner import runtestprotocol
-from launch.process import keep_compiled
+from coverage.config import CoverageConfig
+from launch.process import ROOT, keep_compiled
 
 TOGETHER = {
     "zookeeper": ("zookeeper_kept", "zookeeper_cluster_kept"),
     "etcd": ("etcd_kept",),
     "mariadb": ("mariadb_kept",),
+    "mypy": ("mypy",),
 }
-"""Group -> fixtures of `support.services` that the session keeps."""
+"""Group -> fixtures whose service or cache the session keeps."""
 
 FOLDER = "LIBEVRPC_TEST_RUN"
 """Environment variable with the folder that the processes of a run share."""
 TRACED = "COVERAGE_PROCESS_CONFIG"
 """Environment variable by which coverage traces the programs that are started."""
-TRACING = {name: value for name, value in os.environ.items() if name == TRACED}
-"""Add this to the environment of a program that coverage is to trace; others are not traced."""
+_TRACED_WITH = os.environ.get(TRACED)
 GROUPS = "groups"
 """File in that folder: test -> group."""
 PATIENT_S = 240
 """Longest that a slow test may take: a hanging one ends, and one on a busy machine does not."""
+
+
+def tracing(*folders: str) -> dict[str, str]:
+    """Return the variables by which a run with coverage also measures `folders` in a program.
+
+    Coverage parses each measured module, so measuring all would double the time of a short program.
+    """
+    if _TRACED_WITH is None:
+        return {}
+    config = CoverageConfig.deserialize(_TRACED_WITH)
+    config.source = [str(ROOT / each) for each in folders]
+    return {TRACED: config.serialize()}
 
 
 def group_of(item: pytest.Item) -> str:

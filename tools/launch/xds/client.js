@@ -1,4 +1,4 @@
-// The client of grpcio_client.py with Node's gRPC: `node client.js TARGET`.
+// The client of grpcio_client.py with Node's gRPC: `node client.js TARGET PAUSE_MS`.
 "use strict";
 const readline = require("node:readline");
 const grpc = require("@grpc/grpc-js");
@@ -28,7 +28,7 @@ function call() {
 async function keepCalling() {
   for (;;) {
     await call();
-    await new Promise((done) => setTimeout(done, 10));
+    await new Promise((done) => setTimeout(done, Number(process.argv[3])));
   }
 }
 

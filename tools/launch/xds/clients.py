@@ -90,12 +90,13 @@ class XdsClient(Process):
     Args:
         kind: one of `KINDS`.
         file: its bootstrap file; the log is written beside it.
+        pause_ms: the pause between its calls.
 
     Attributes:
         failed: the errors of its calls, as far as `count` has fetched them.
     """
 
-    def __init__(self, kind: str, file: Path) -> None:
+    def __init__(self, kind: str, file: Path, pause_ms: int = 10) -> None:
         program = {
             "grpcio": [sys.executable, str(_HERE / "grpcio_client.py")],
             "node": ["node", str(_HERE / "client.js")],
@@ -105,7 +106,7 @@ class XdsClient(Process):
             "NODE_PATH": str(INSTALLED / "node_modules"),
             **dict.fromkeys(("grpc_proxy", "https_proxy", "http_proxy"), ""),
         }
-        words = [*program[kind], f"xds:///{SERVICE}"]
+        words = [*program[kind], f"xds:///{SERVICE}", str(pause_ms)]
         super().__init__(words, file.with_name(f"{kind}.log"), environment)
         self.kind = kind
         self.failed: list[str] = []
@@ -120,8 +121,11 @@ class XdsClient(Process):
         self.failed += tally["failed"]
         return Counter(tally["served"])
 
-    def await_servers(self, *names: str, within_s: float = WAIT_S) -> float:
-        """Wait until each of these servers has answered a call; return the moment."""
+    def await_servers(self, *names: str, within_s: float = WAIT_S, timed: bool = False) -> float:
+        """Wait until each of these servers has answered a call; return the moment.
+
+        The moment is exact enough for a measurement only if the wait is `timed`.
+        """
         seen: set[str] = set()
 
         def all_answered() -> bool:
@@ -133,5 +137,5 @@ class XdsClient(Process):
                 f"{self.kind} calls {names}, not only {seen}: {self.failed[-1:]}\n{self.log_tail()}"
             )
 
-        wait_until(all_answered, within_s, what, timed=True)
+        wait_until(all_answered, within_s, what, timed=timed)
         return monotonic_s()

@@ -1,4 +1,4 @@
-"""A plain grpcio client that calls Echo a hundred times a second: `grpcio_client.py TARGET`.
+"""A plain grpcio client that calls Echo again and again: `grpcio_client.py TARGET PAUSE_MS`.
 
 For each line on standard input it makes that many further calls, and prints as JSON which servers
 have answered since the last line, and the errors.
@@ -31,7 +31,7 @@ def main() -> None:
     def keep_calling() -> None:
         while True:
             call()
-            time.sleep(0.01)
+            time.sleep(int(sys.argv[2]) / 1000)
 
     threading.Thread(target=keep_calling, daemon=True).start()
     for line in sys.stdin:

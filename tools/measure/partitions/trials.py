@@ -508,7 +508,7 @@ def fall_silent(stage: Stage, within_s: float = 90.0) -> Silence:
 
     wait_until(suspected, what=f"four suspects\n{stage.logs()}", timed=True)
     suspected_ms = (monotonic_s() - since_s) * 1000.0
-    dropped_ms = (stage.await_servers(*living, within_s=within_s) - since_s) * 1000.0
+    dropped_ms = (stage.await_servers(*living, within_s=within_s, timed=True) - since_s) * 1000.0
     frozen.thaw()
     stage.await_servers(*living, *silent)
     history = stage.history()

@@ -21,14 +21,14 @@ CLIENT = """
 import sys, threading, libevrpc
 client, answers = libevrpc.RpcClient(sys.argv[1], timeout_s=20.0, balancer="round_robin"), []
 def call():
-    while not threading.Event().wait(0.002):
+    while not threading.Event().wait(0.01):
         answers.append(client.call("Stock.owner"))
 caller = threading.Thread(target=call, daemon=True)
 caller.start()
 print(libevrpc.__file__, flush=True)
 for _ in sys.stdin:
     answers.clear()
-    while len(answers) < 100:
+    while len(answers) < 50:
         assert caller.is_alive(), "a call has failed"
         threading.Event().wait(0.01)
     print(*set(answers), flush=True)
