@@ -5,9 +5,9 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 PREFIX ?= /usr/local
 SEEDS  ?= 200
-# Processes that share a run of the tests, for two cores. Each needs ten seconds to collect the
-# tests, so further ones pay only for the slow tests, which wait more than they compute.
-JOBS   ?= $(if $(findstring not slow,$(SUITE)),4,6)
+# Processes that share a run of the tests, for two cores. Further ones cost CPU time: each collects
+# all tests, and the clusters of slowed tests run for longer.
+JOBS   ?= 4
 # Further interpreters for `make test-all` and `make dist`; empty: one of each other supported version.
 PYTHONS ?=
 OTHER_PYTHONS = $(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py))

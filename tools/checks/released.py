@@ -28,7 +28,7 @@ from public_tests import PACKAGES, PublicNames, keep_public_tests
 ROOT = Path(__file__).resolve().parents[2]
 TABLE = tomllib.loads(Path(__file__).with_name("releases.toml").read_text())
 FACES = ROOT / "unit_test/interop/compat"
-PARALLEL = ("-n", "4", "--dist", "loadgroup", "--no-loadscope-reorder")
+PARALLEL = ("-n", "3", "--dist", "loadgroup", "--no-loadscope-reorder")
 TESTS_FAILED = 1
 """The status of pytest after a complete run with failures."""
 

@@ -6,19 +6,12 @@
 # Usage: tools/checks/test_plane.sh [PYTHON ARGUMENTS]   (with arguments: only these, on that build)
 set -euo pipefail
 python=$PWD/.venv/bin/python
-pytest=(-m pytest -q -n 4 --dist loadgroup --no-loadscope-reorder)
+pytest=(-m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder)
 unset LIBEVRPC_PURE
 require_plane() { "$1" --version; "$1" -m libevrpc.cli --version 2>&1 | grep -x 'data plane: C'; }
 
 # Compile these tests once; else each worker would. The run itself reports errors.
 compile_tests() { "$1" -m pytest --collect-only "${@:2}" >/dev/null || true; }
-
-# Print the python of a venv for that version, or that of .venv if no other interpreter has it.
-python_for() {
-  local found
-  found=$("$python" tools/checks/find_pythons.py "$1")
-  if [ -n "$found" ]; then tools/checks/venv_for.sh "$found"; else echo "$python"; fi
-}
 
 include=$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')
 copy=$(mktemp -d)
@@ -32,14 +25,14 @@ if [ $# = 0 ]; then
       libevrpc/native/*.c -lm -o "$copy/musl.so"
     echo "the data plane builds with musl"
   fi
-  oldest=$(python_for 3.11)
+  oldest=$(tools/checks/venv_for.sh 3.11)
   require_plane "$oldest"
   calls=(unit_test/{call,channel,client,contract,net,protocols,server} --ignore unit_test/contract/test_run.py)
   compile_tests "$oldest" "${calls[@]}"
   "$oldest" "${pytest[@]}" -m 'live or virtual' "${calls[@]}"
   "$oldest" "${pytest[@]}" unit_test/native
   # These depend most on the interpreter: on its C API, its futures, asyncio and its bytecode.
-  newest=$(python_for 3.15)
+  newest=$(tools/checks/venv_for.sh 3.15)
   require_plane "$newest"
   "$newest" "${pytest[@]}" -m 'live and not slow' unit_test/native \
     unit_test/{client/test_futures,call/test_async,call/test_intercepted_replies,contract/test_clients}.py
@@ -53,7 +46,8 @@ if [ $# = 0 ]; then
     unit_test/{client/test_stress,net/test_tls,server/test_plain_requests,server/test_workers}.py
     unit_test/{server/test_asyncio_reads,tools/test_fuzz_http2,tools/test_fuzz_wires}.py)
   compile_tests "$python" "${sanitized[@]}"  # before the sanitizers slow Python down
-  set -- "${pytest[@]}" "${sanitized[@]}"
+  # The tests of leaks count the blocks of Python's own allocator, which is off here.
+  set -- "${pytest[@]}" -k 'not leak_nothing' "${sanitized[@]}"
 fi
 folder=libevrpc/native
 rm -f "$folder"/_native.*.so

@@ -2,13 +2,18 @@
 # Build a venv with libevrpc and what its tests need for one interpreter, and print its python.
 # RELEASES=oldest: with the oldest releases of all requirements that setup.cfg allows.
 # Usage: tools/checks/venv_for.sh PYTHON
+# PYTHON may be a version, such as 3.12. Then .venv stands in if no other interpreter has that version.
 set -euo pipefail
 python=$1
+if [[ $python = 3.* ]]; then
+  python=$(.venv/bin/python tools/checks/find_pythons.py "$python")
+  [ -n "$python" ] || { echo "$PWD/.venv/bin/python"; exit; }
+fi
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 releases=${RELEASES:-newest}
 venv=.venv-$version-$releases
 [ -x "$venv/bin/python" ] || "$python" -m venv --without-pip "$venv"
-if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.cfg libevrpc/native/*.[ch] -newer "$venv/.installed")" ]; then
+if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.* pyproject.toml libevrpc/native/*.[ch] -newer "$venv/.installed")" ]; then
   echo "installing libevrpc and the $releases releases of what its tests need in $venv" >&2
   : >"$venv/constraints.txt"
   if [ "$releases" = oldest ]; then
