@@ -15,8 +15,9 @@ def mypy(cache):
     All tests use one cache and the same options, so libevrpc and protobuf are analysed only once.
     They stay in one process (see `parallel.py`), so no two of them write to the cache at once.
     """
-    options = "--strict", "--follow-imports=silent", f"--cache-dir={cache.mkdir('mypy')}"
-    environ = os.environ | {"MYPYPATH": str(ROOT)}  # mypy cannot follow an editable install
+    options = "--strict", f"--cache-dir={cache.mkdir('mypy')}"
+    # mypy cannot follow the import hook of an editable install.
+    environ = os.environ | {"PYTHONPATH": str(ROOT)}
 
     def check(folder, *words):
         command = [sys.executable, "-m", "mypy", *options, *words]
