@@ -5,8 +5,8 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 PREFIX ?= /usr/local
 SEEDS  ?= 200
-# Processes that share a run of the tests, for two cores. Further ones cost CPU time: each collects
-# all tests, and the clusters of slowed tests run for longer.
+# Processes that share a run of the tests, for two cores. Each further one would collect all tests
+# again, and slow the others down.
 JOBS   ?= 4
 # Further interpreters for `make test-all` and `make dist`; empty: one of each other supported version.
 PYTHONS ?=

@@ -6,8 +6,13 @@
 set -euo pipefail
 python=$1
 if [[ $python = 3.* ]]; then
-  python=$(.venv/bin/python tools/checks/find_pythons.py "$python")
-  [ -n "$python" ] || { echo "$PWD/.venv/bin/python"; exit; }
+  python=$(.venv/bin/python tools/checks/find_pythons.py "$1")
+  if [ -z "$python" ]; then
+    [ -z "${RELEASES-}" ] || { echo "no other Python $1 was found: name its program" >&2; exit 1; }
+    echo "no other Python $1 was found, so its tests run in .venv" >&2
+    echo "$PWD/.venv/bin/python"
+    exit
+  fi
 fi
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 releases=${RELEASES:-newest}

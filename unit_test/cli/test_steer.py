@@ -42,12 +42,12 @@ def serve(cluster, rpc_serve):
 
 
 @contextmanager
-def load(target, method="Stock.owner", **settings):
+def load(target, method="Stock.owner", pause_s=0.001, **settings):
     """Call on two threads; yield the answers so far. No call may fail, and none is idempotent."""
     answers, failures, done = [], [], threading.Event()
 
     def call():
-        while not done.wait(0.005):
+        while not done.wait(pause_s):
             try:
                 answers.append(client.call(method))
             except RpcError as exc:

@@ -60,10 +60,10 @@ class Site:
         with ThreadPoolExecutor() as pool:
             return list(pool.map(lambda client: client.count(calls), self.clients))
 
-    def await_servers(self, *names):
+    def await_servers(self, *names, timed=False):
         """Wait until each client has been answered by these servers from now on; return when."""
         self.count()
-        return max(client.await_servers(*names) for client in self.clients)
+        return max(client.await_servers(*names, timed=timed) for client in self.clients)
 
     def await_absence(self, name):
         wait_until(lambda: all(name not in each for each in self.count(50)))
@@ -110,7 +110,7 @@ def test_clients_follow_weights_shares_new_servers_drains_and_restarts(start):
 
     def time_of_a_new_server(name):
         server, since_s = site.serve(name, weight=20), monotonic_s()
-        took_s = site.await_servers(name) - since_s
+        took_s = site.await_servers(name, timed=True) - since_s
         server.stop()
         return took_s
 
@@ -191,7 +191,7 @@ def test_behind_the_proxy_of_the_manual_clients_leave_a_frozen_center_within_fiv
         since_s = cluster.nodes[frozen].freeze()
         others = cluster.target(*(each for each in cluster.ids if each != frozen))
         site.stack.callback(named_server(name, others).stop)
-        took_s = site.await_servers(name) - since_s
+        took_s = site.await_servers(name, timed=True) - since_s
         cluster.nodes[frozen].thaw()
         cluster.leader()
         return took_s

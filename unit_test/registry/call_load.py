@@ -1,4 +1,4 @@
-"""Announced servers, a client that finds them, and calls without a pause."""
+"""Announced servers, a client that finds them, and calls all the time."""
 
 from __future__ import annotations
 

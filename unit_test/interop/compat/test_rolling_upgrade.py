@@ -17,6 +17,8 @@ from unit_test.support.rpc import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(240)]
 
+PAUSE_S = 0.005
+"""Pause between calls. With shorter ones, the calls take the CPU from the programs that start."""
 CLIENT = """
 import sys, threading, libevrpc
 client, answers = libevrpc.RpcClient(sys.argv[1], timeout_s=20.0, balancer="round_robin"), []
@@ -84,7 +86,7 @@ def test_no_call_fails(tmp_path, capsys, leader_first):
         assert old_client.said.startswith(str(cluster.packages))
         assert main(["drain", servers[0].said]) == 1
         assert "earlier version" in capsys.readouterr().err
-        with load(cluster.target()) as answers:
+        with load(cluster.target(), pause_s=PAUSE_S) as answers:
             all_are_called()
             leader = cluster.leader()
             for center in sorted(cluster.ids, key=lambda each: (each == leader) != leader_first):
@@ -121,7 +123,7 @@ def test_an_upgrade_and_a_rollback_fail_no_call(tmp_path, commit):
         cluster.await_servers(*(each.said for each in servers))
         cluster_id = cluster.map(1).cluster_id
         old_client = cluster.run(True, "-c", CLIENT, cluster.target())
-        with load(cluster.target()) as answers:
+        with load(cluster.target(), pause_s=PAUSE_S) as answers:
             for _ in ("upgrade", "rollback"):
                 leader = cluster.leader()  # goes last, so it leads centers of the other version
                 for center in sorted(cluster.ids, key=leader.__eq__):
