@@ -120,12 +120,12 @@ test test-full test-faults test-released: export LIBEVRPC_TEST_COMPILED := $(CUR
 test test-full test-faults test-released: $(VENV)/.dataclasses
 
 test: SUITE += $(if $(COVERAGE),,-m 'not slow')
-test: MINUTES = $(if $(COVERAGE),twenty,ten)
-test-full: MINUTES = twenty
+test: MINUTES = $(if $(COVERAGE),twenty-five,fifteen)
+test-full: MINUTES = twenty-five
 test-full: export LIBEVRPC_TEST_MODEL := 1
 test-full: $(VENV)/.for-embeddings
 test test-full: $(VENV)/.collected
-	@$(if $(ARGS),,echo 'running the tests: up to $(MINUTES) minutes on two quiet cores' >&2)
+	@$(if $(ARGS),,echo 'running the tests: up to $(MINUTES) minutes on two cores' >&2)
 	@$(if $(COVERAGE),$(BIN)/coverage erase)
 	@$(if $(COVERAGE),LIBEVRPC_PURE=1 $(BIN)/coverage run,$(BIN)/python) -m pytest -p tools.checks.coverage_gate \
 	  -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(or $(ARGS),$(SUITE))

@@ -46,7 +46,7 @@ if [ $# = 0 ]; then
     unit_test/{client/test_stress,net/test_tls,server/test_plain_requests,server/test_workers}.py
     unit_test/{server/test_asyncio_reads,tools/test_fuzz_http2,tools/test_fuzz_wires}.py)
   compile_tests "$python" "${sanitized[@]}"  # before the sanitizers slow Python down
-  # This long test counts the blocks of Python's own allocator, which is off here.
+  # test_calls_leak_nothing takes long, and counts the blocks of Python's own allocator, which is off here.
   set -- "${pytest[@]}" -k 'not test_calls_leak_nothing' "${sanitized[@]}"
 fi
 folder=libevrpc/native

@@ -116,7 +116,7 @@ def test_calls_go_on_while_the_list_changes(tmp_path: Path, steps: list[list[int
             cluster.await_servers(one, two, three)
             wait_until(lambda: load.servers() == 3, what="the client follows the new list")
             counted = load.calls
-            wait_until(lambda: load.calls > counted + 50)
+            wait_until(lambda: load.calls > counted + 100)
         assert not load.failures
 
 

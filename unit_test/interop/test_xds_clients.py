@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 CALLS = 6000
 """Clients draw at random. With so many calls, 3 points are 4.6 standard deviations or more."""
 PAUSE_MS = 30
-"""Pause between the calls of a client. At 10 ms, clients and servers use half of a core."""
+"""Pause between the calls of a client. Shorter pauses take CPU time from the other tests."""
 TRIES = 4
 """A limit of time must be kept in one of so many tries, since the machine may be busy."""
 

@@ -1,4 +1,4 @@
-"""Announced servers, a client that finds them, and calls all the time."""
+"""Announced servers, and a client that finds and repeatedly calls them."""
 
 from __future__ import annotations
 

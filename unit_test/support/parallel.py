@@ -36,6 +36,7 @@ FOLDER = "LIBEVRPC_TEST_RUN"
 TRACED = "COVERAGE_PROCESS_CONFIG"
 """Environment variable by which coverage traces the programs that are started."""
 _TRACED_WITH = os.environ.get(TRACED)
+"""The settings of coverage, read before `pytest_configure` removes the variable."""
 GROUPS = "groups"
 """File in that folder: test -> group."""
 PATIENT_S = 240

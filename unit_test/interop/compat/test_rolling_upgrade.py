@@ -30,7 +30,7 @@ caller.start()
 print(libevrpc.__file__, flush=True)
 for _ in sys.stdin:
     answers.clear()
-    while len(answers) < 50:
+    while len(answers) < 100:
         assert caller.is_alive(), "a call has failed"
         threading.Event().wait(0.01)
     print(*set(answers), flush=True)
