@@ -15,10 +15,17 @@ from setuptools import Extension, setup
 from setuptools.command.build_py import build_py
 
 FOLDER = Path("libevrpc/native")
+# The other files rely on the GIL; see native.h.
+WITHOUT_GIL = "frames.c", "hpack.c", "http2.c", "module.c"
+IS_FREE_THREADED = "t" in getattr(sys, "abiflags", "")
 # Not for the stable ABI, which lacks vectorcall before Python 3.12.
 PLANE = Extension(
     "libevrpc.native._native",
-    sorted(map(str, FOLDER.glob("*.c"))),
+    [
+        str(path)
+        for path in sorted(FOLDER.glob("*.c"))
+        if path.name in WITHOUT_GIL or not IS_FREE_THREADED
+    ],
     depends=[f"{FOLDER}/native.h"],
     libraries=["m"],
     optional=True,
@@ -37,9 +44,7 @@ class FreshBuild(build_py):
 
 def has_data_plane() -> bool:
     """Return False if the extension cannot run here, or LIBEVRPC_BUILD_PURE asks for none."""
-    if sys.platform != "linux" or os.environ.get("LIBEVRPC_BUILD_PURE") == "1":
-        return False
-    return "t" not in sys.abiflags  # It relies on the GIL.
+    return sys.platform == "linux" and os.environ.get("LIBEVRPC_BUILD_PURE") != "1"
 
 
 def description() -> str:

@@ -11,6 +11,7 @@ from typing import NoReturn
 
 from center.memory import RareCollections, keep_one_heap
 from center.startup import load_center
+from libevrpc import gil
 from libevrpc.errors import ConfigError
 from libevrpc.logqueue import LogQueue
 from libevrpc.system import system
@@ -128,6 +129,8 @@ def run(given: argparse.Namespace) -> int:
         log.warning("%s", warning)
     runner = config.runner(wakeup().wake, pause)
     runner.start()
+    if gil.was_turned_on():
+        log.warning(gil.TURNED_ON)
     print(f"center {config.id} listening on {runner.address}", flush=True)
     collections = RareCollections(runner.connections)
     while not wakeup().wait(given.parent_fd, MEMORY_CHECK_MS):

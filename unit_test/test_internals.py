@@ -18,12 +18,12 @@ import grpc
 import pydantic
 import pytest
 
-from libevrpc import native, testing
+from libevrpc import gil, native, testing
 from libevrpc.encoding.typed.models.schemas import RELEASE, Schema, WrongTypeError
 from libevrpc.grpc import private
 from libevrpc.grpc.serving.options import translate
 from libevrpc.server.connection.session import Session
-from libevrpc.server.monitoring.stacks import awaiting_stack, thread_frames, thread_stack
+from libevrpc.server.monitoring.stacks import awaiting_stack, thread_stacks
 from libevrpc.server.services.handlers import has_no_body
 
 needs_c = pytest.mark.skipif(not native.IN_USE, reason="the C extension is not in use")
@@ -133,7 +133,8 @@ def test_tls_object():
 
 @pytest.mark.skipif(sys.version_info < (3, 13), reason="earlier versions always have the GIL")
 def test_gil_query():
-    assert sys._is_gil_enabled() or "t" in sys.abiflags  # noqa: SLF001
+    assert sys._is_gil_enabled() == gil.is_enabled()  # noqa: SLF001
+    assert ("t" in sys.abiflags) == gil.IS_FREE_THREADED
 
 
 @pytest.mark.parametrize("keyword", ["def", "async def"])
@@ -249,7 +250,7 @@ def test_stacks():
         "read",
     ]
     with ThreadPoolExecutor(1) as pool:
-        frames = pool.submit(thread_frames).result()
-    assert any("test_stacks (" in each for each in thread_stack(frames[threading.get_ident()]))
+        (stack,) = pool.submit(thread_stacks, [threading.get_ident()]).result().values()
+    assert any("test_stacks (" in each for each in stack)
     with pytest.raises(StopIteration):
         reader.send(None)

@@ -10,6 +10,7 @@ from inspect import Signature
 from typing import Any, Protocol, TypeVar, overload
 
 from libevrpc.call.interception import is_async, is_generator
+from libevrpc.call.variables import call_variable
 from libevrpc.encoding.hints import BATCHED_MARK, signature_of
 from libevrpc.errors import UsageError, with_article
 from libevrpc.system import system
@@ -65,7 +66,7 @@ class BatchJoiner(Protocol):
         """Do `result_of` for an async handler."""
 
 
-OWN_CALLS: ContextVar[BatchJoiner | None] = ContextVar("libevrpc_own_calls", default=None)
+OWN_CALLS: ContextVar[BatchJoiner | None] = call_variable("libevrpc_own_calls")
 """Set in the context of each call and each batch that a server runs."""
 # A child that a handler forks would wait for batches that only its parent runs.
 system.after_fork(lambda: OWN_CALLS.set(None))

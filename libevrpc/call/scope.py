@@ -8,10 +8,11 @@ from threading import get_ident
 from typing import Any
 
 from libevrpc.call.nested import Hop
+from libevrpc.call.variables import call_variable
 from libevrpc.errors import RpcError
 from libevrpc.system import system
 
-SCOPE: ContextVar[CallScope | None] = ContextVar("libevrpc_scope", default=None)
+SCOPE: ContextVar[CallScope | None] = call_variable("libevrpc_scope")
 """Set in the context of each call that a server runs."""
 current_scope = SCOPE.get
 _detached: ContextVar[CallScope | None] = ContextVar("libevrpc_detached", default=None)

@@ -3,19 +3,21 @@
 A class that is marked `replaceable` is the reference. The C type of the same name has the same
 attributes and methods and owns its state. Both are base classes: what is not needed for each call
 is a method of the Python subclass, and so is written once.
+
+Without the GIL, the extension has only the codecs of frames and headers; native.h says why.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 import threading
 from collections.abc import Callable
 from functools import wraps
 from importlib import import_module
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
+from libevrpc.gil import IS_FREE_THREADED
 from libevrpc.system import system
 
 __all__ = ["DESCRIPTION", "IN_USE", "Lock", "accelerated", "replace_time", "replaceable"]
@@ -29,10 +31,9 @@ def _load() -> tuple[ModuleType | None, str]:
         return None, "Python, by LIBEVRPC_PURE"
     if not system.is_linux:
         return None, "Python, since the extension needs Linux"
-    if "t" in getattr(sys, "abiflags", ""):  # the import would turn the GIL on
-        return None, "Python, since the interpreter is free-threaded"
+    parts = "C for frames and headers" if IS_FREE_THREADED else "C"
     try:
-        return import_module("libevrpc.native._native"), "C"
+        return import_module("libevrpc.native._native"), parts
     except ModuleNotFoundError:
         return None, "Python; for C, install again with a C compiler and Python's headers"
     except ImportError as error:
@@ -41,20 +42,28 @@ def _load() -> tuple[ModuleType | None, str]:
 
 _module, DESCRIPTION = _load()
 IN_USE = _module is not None
-Lock: Callable[[], threading.Lock] = threading.Lock if _module is None else _module.Lock
+Lock: Callable[[], threading.Lock] = getattr(_module, "Lock", threading.Lock)
 """Makes a lock that each call takes. It has no time-outs."""
 
 
 def replaceable(reference: _Class) -> _Class:
-    """Return the C type with the name of this class, or the class if C is not in use."""
-    return reference if _module is None else getattr(_module, reference.__name__)
+    """Return the C type with the name of this class, or the class if C is not in use for it."""
+    if _module is None or (IS_FREE_THREADED and not hasattr(_module, reference.__name__)):
+        return reference
+    return cast(_Class, getattr(_module, reference.__name__))
 
 
 def accelerated(reference: _Function) -> _Function:
     """Put the C function of the same name before a function, which gets all that C leaves."""
     if _module is None:
         return reference
-    return wraps(reference)(_module.accelerate(reference.__qualname__, reference))  # type: ignore[return-value]
+    try:
+        in_c = _module.accelerate(reference.__qualname__, reference)
+    except LookupError:
+        if IS_FREE_THREADED:
+            return reference
+        raise
+    return cast(_Function, wraps(reference)(in_c))
 
 
 def replace_time(

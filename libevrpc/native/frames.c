@@ -154,31 +154,45 @@ static PyObject *metadata_of(Span fields) {
   return metadata;
 }
 
+typedef struct {
+  PyObject *names, *head;
+  uint64_t content_type;
+} KnownHead;
+
+#ifdef Py_GIL_DISABLED
+static PyMutex heads_mutex;
+#define WITH_HEADS(statement) ({ PyMutex_Lock(&heads_mutex); statement; PyMutex_Unlock(&heads_mutex); })
+#else
+#define WITH_HEADS(statement) statement
+#endif
+
+static bool is_head_of(const KnownHead *known, const Frame *frame) {
+  Py_ssize_t size = size_of(frame->names);
+  return known->names && known->content_type == frame->content_type && PyBytes_GET_SIZE(known->names) == size &&
+         !memcmp(PyBytes_AS_STRING(known->names), frame->names.at, size);
+}
+
 /* Return the head of a request; NULL without an exception if its names are not UTF-8. All
  * connections share the recent heads, so that an idle one keeps none. */
 static PyObject *head_of(const Frame *frame) {
-  static struct {
-    PyObject *names, *head;
-    uint64_t content_type;
-  } recent[256];
+  static KnownHead recent[256];
   Py_ssize_t size = size_of(frame->names);
   uint32_t hash = (uint32_t)frame->content_type;
   for (const uint8_t *at = frame->names.at; at < frame->names.end; at++) hash = hash * 31 + *at;
-  __auto_type known = &recent[hash % Py_ARRAY_LENGTH(recent)];
-  if (known->names && known->content_type == frame->content_type && PyBytes_GET_SIZE(known->names) == size &&
-      !memcmp(PyBytes_AS_STRING(known->names), frame->names.at, size))
-    return Py_NewRef(known->head);
+  KnownHead *known = &recent[hash % Py_ARRAY_LENGTH(recent)];
+  PyObject *head;
+  WITH_HEADS(head = is_head_of(known, frame) ? Py_NewRef(known->head) : NULL);
+  if (head) return head;
   PyObject *kind = CONSTANT("protocols.events", Head);
   PyObject *service = text_of(frame->service, NULL);
   PyObject *method = text_of(frame->method, NULL);
-  PyObject *head = method ? PyObject_CallFunction(kind, "OOK", service, method, frame->content_type) : NULL;
+  head = method ? PyObject_CallFunction(kind, "OOK", service, method, frame->content_type) : NULL;
   PyObject *names = head && size <= 1024 ? bytes_of(frame->names) : NULL;
   if (names) {
-    PyObject *old_head = known->head;
-    Py_XSETREF(known->names, names);
-    known->head = Py_NewRef(head);
-    known->content_type = frame->content_type;
-    Py_XDECREF(old_head);
+    KnownHead old, new = {names, Py_NewRef(head), frame->content_type};
+    WITH_HEADS((old = *known, *known = new));
+    Py_XDECREF(old.names);
+    Py_XDECREF(old.head);
   }
   Py_XDECREF(service);
   Py_XDECREF(method);
@@ -363,7 +377,15 @@ static PyObject *encode(Encoder *self, PyObject *const *arguments, Py_ssize_t co
     uint8_t *at = put_number(meta, DELIMITED(REQUEST), names_bytes + number_bytes(timeout_ms));
     at = put_number(mempcpy(at, PyBytes_AS_STRING(self->names), names_bytes), VARINT(TIMEOUT_MS), timeout_ms);
     at = put_number(at, VARINT(CORRELATION_ID), id);
-    if (fields != Py_None) at = put_metadata(at, meta + META_BYTES, fields);
+    if (fields != Py_None) {
+#ifdef Py_GIL_DISABLED
+      PyObject *own = PyDict_Copy(fields); /* another thread of the program may change its dict */
+#else
+      PyObject *own = Py_NewRef(fields);
+#endif
+      at = own ? put_metadata(at, meta + META_BYTES, own) : NULL;
+      Py_XDECREF(own);
+    }
     if (at && self->content_type) at = put_number(at, VARINT(CONTENT_TYPE), self->content_type);
     if (at) return frame_of(meta, at, payload);
   }

@@ -24,9 +24,9 @@ typedef struct {
 /* -- Huffman --------------------------------------------------------------------------------- */
 
 /* The code is canonical, so these describe it: the symbols in order, and their number by length. */
-static uint8_t symbols[256];
-static int symbol_counts[CODE_BITS_MAX + 1];
-static bool has_code;
+static PER_THREAD uint8_t symbols[256];
+static PER_THREAD int symbol_counts[CODE_BITS_MAX + 1];
+static PER_THREAD bool has_code;
 
 static bool load_code(void) {
   PyObject *by_length = checked(CONSTANT("protocols.http2.huffman", SYMBOLS_BY_LENGTH), &PyDict_Type);

@@ -35,6 +35,12 @@ PyObject *attribute(PyObject *object, Site *site) {
 typedef PyObject *FastCall(PyObject *, PyObject *const *, Py_ssize_t);
 static bool is_ours(PyTypeObject *type);
 
+#ifdef Py_GIL_DISABLED
+#define REMEMBERS_METHODS false /* another thread could change the class during `find_method` */
+#else
+#define REMEMBERS_METHODS true
+#endif
+
 /* Remember a method that no subclass has replaced. It can then be called without a search. */
 static void find_method(PyTypeObject *type, Site *site) {
   PyObject *found = PyObject_GetAttr((PyObject *)type, site->found);
@@ -50,7 +56,7 @@ static void find_method(PyTypeObject *type, Site *site) {
 PyObject *call_method(Site *site, PyObject *const *objects, size_t count) {
   if (!has_name(site)) return NULL;
   for (size_t index = 0; index < count; index++) Py_INCREF(objects[index]);
-  if (Py_TYPE(objects[0])->tp_version_tag != site->version) find_method(Py_TYPE(objects[0]), site);
+  if (REMEMBERS_METHODS && Py_TYPE(objects[0])->tp_version_tag != site->version) find_method(Py_TYPE(objects[0]), site);
   PyMethodDef *method = site->method;
   PyObject *result;
   if (method && method->ml_flags == METH_FASTCALL)
@@ -195,6 +201,10 @@ static const struct {
   const char *name;
   Shortcut *shortcut;
 } shortcuts[] = {
+    {"Http2Engine.cut", cut_http2},
+    {"Http2Sender.send_header_block", send_header_block},
+    {"malformation", find_malformation},
+#ifndef Py_GIL_DISABLED
     {"allocate", allocate},
     {"AsyncioHandover.turn", turn_on_asyncio},
     {"AsyncioLoop.on_loop", is_on_loop},
@@ -208,18 +218,16 @@ static const struct {
     {"ClientBase.call_options", find_options},
     {"CoroutineRunner.after_first_steps", after_first_steps},
     {"CoroutineRunner.start_tasks", start_tasks},
-    {"Http2Engine.cut", cut_http2},
-    {"Http2Sender.send_header_block", send_header_block},
     {"LoopDriver.__init__", init_driver},
     {"LoopDriver.on_done", end_first_try},
     {"LoopDriver.start", start_driver},
-    {"malformation", find_malformation},
     {"new_client_call", new_client_call},
     {"run_blocking", run_blocking},
     {"settle_future", settle_future},
     {"StubMethod.__call__", call_stub_method},
     {"TlsSocket.recv", receive_by_tls},
     {"TlsSocket.send", send_by_tls},
+#endif
 };
 
 static PyObject *accelerate(PyObject *Py_UNUSED(module), PyObject *arguments) {
@@ -243,10 +251,13 @@ static PyObject *accelerate(PyObject *Py_UNUSED(module), PyObject *arguments) {
 static PyMethodDef functions[] = {METHOD(accelerate, accelerate, METH_VARARGS),
                                   METHOD(replace_time, replace_time, METH_VARARGS), {0}};
 static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_native", .m_size = 0, .m_methods = functions};
-static PyTypeObject *types[] = {&FunctionType,    &LockType,        &PollerType,      &TransportCoreType,
-                                &FrameCutterType, &EncoderCoreType, &SessionCoreType, &TableCoreType,
-                                &CallCoreType,    &PendingCoreType, &ReaderCoreType,  &RouterCoreType,
-                                &DecoderCoreType};
+static PyTypeObject *types[] = {
+    &FunctionType, &FrameCutterType, &EncoderCoreType,   &DecoderCoreType,
+#ifndef Py_GIL_DISABLED
+    &LockType,     &PollerType,      &TransportCoreType, &SessionCoreType, &TableCoreType,
+    &CallCoreType, &PendingCoreType, &ReaderCoreType,    &RouterCoreType,
+#endif
+};
 
 static bool is_ours(PyTypeObject *type) {
   for (size_t index = 0; index < Py_ARRAY_LENGTH(types); index++)
@@ -260,5 +271,8 @@ PyMODINIT_FUNC PyInit__native(void) {
   PyObject *module = (zero = PyLong_FromLong(0)) ? PyModule_Create(&definition) : NULL;
   for (size_t index = 0; module && index < Py_ARRAY_LENGTH(types); index++)
     if (PyModule_AddType(module, types[index])) Py_CLEAR(module);
+#ifdef Py_GIL_DISABLED
+  if (module && PyUnstable_Module_SetGIL(module, Py_MOD_GIL_NOT_USED)) Py_CLEAR(module);
+#endif
   return module;
 }

@@ -5,6 +5,11 @@
  * `Request` by their public slots. It relies on the GIL: between two calls of Python code no other
  * thread changes anything.
  *
+ * A free-threaded build therefore has only the codecs: frames.c, hpack.c and http2.c. They borrow
+ * only what cannot change meanwhile, which is constants, the id and the head of a request, and the
+ * state of an engine, whose caller holds the lock of its `Binding`. Their static variables are
+ * PER_THREAD, or have a mutex.
+ *
  * The macros and helpers here do no harm while an exception is set, so a sequence of them needs one
  * check at its end. That includes a failed allocation: they take NULL in place of a new object.
  */
@@ -16,6 +21,13 @@
 
 /* Of futex(2). <linux/futex.h> has them too, but a system with musl may lack the kernel's headers. */
 enum { FUTEX_WAIT_PRIVATE = 128, FUTEX_WAKE_PRIVATE = 129 };
+
+#ifdef Py_GIL_DISABLED
+/* A thread that ends keeps its references, so these may refer only to objects that never end. */
+#define PER_THREAD _Thread_local
+#else
+#define PER_THREAD
+#endif
 
 #pragma GCC visibility push(hidden)
 
@@ -30,7 +42,7 @@ typedef struct {
   unsigned version;    /* tp_version_tag of the type at the last call; it changes with any method */
   PyMethodDef *method; /* of that type, if it is one of ours */
 } Site;
-#define SITE(name) ({ static Site site = {.text = #name}; &site; })
+#define SITE(name) ({ static PER_THREAD Site site = {.text = #name}; &site; })
 
 bool find_slot(PyObject *object, Site *site);
 PyObject *call_method(Site *site, PyObject *const *self_and_arguments, size_t count);

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextvars import Context
 
 from libevrpc.observe.failures import get_logger, log_failure
 
@@ -41,7 +42,10 @@ class SerialThread:
                 self._lock.notify_all()
                 return
             self._running = True
-        thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+        # Without the GIL, the thread would run all jobs in the context of the first one's caller.
+        thread = threading.Thread(
+            target=Context().run, args=(self._work,), name=self._name, daemon=True
+        )
         try:
             thread.start()
         except RuntimeError:  # the system has no more threads: run the jobs here

@@ -8,20 +8,19 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import sysconfig
 import threading
 from collections.abc import Callable, Iterator
 from itertools import compress, starmap
 from typing import TypeVar
 
 from libevrpc.clock import monotonic_s
+from libevrpc.gil import IS_FREE_THREADED
 from libevrpc.system import system
 
 SHORT_US = 23
 """An odd value, because it also shows that a batch has set the interval, and not the program.
 Less gains little: Linux adds 50 microseconds to each wait (PR_SET_TIMERSLACK in prctl(2))."""
 _SHORT_S = SHORT_US * 1e-6
-_IS_FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
 
 _Data = TypeVar("_Data")
 _Result = TypeVar("_Result")
@@ -54,7 +53,7 @@ class Batch:
         """Shorten the interval until the batch ends."""
         global _usual_s
         with _lock:
-            if not _IS_FREE_THREADED and (found_s := sys.getswitchinterval()) > _SHORT_S:
+            if not IS_FREE_THREADED and (found_s := sys.getswitchinterval()) > _SHORT_S:
                 _usual_s = found_s
                 _replace(found_s, _SHORT_S)
 

@@ -8,11 +8,13 @@ from itertools import accumulate
 from types import SimpleNamespace
 from typing import Any, Literal, NamedTuple
 
+from libevrpc.native import Lock
+
 BUCKETS_S = (*(step / 10**power for power in (4, 3, 2, 1, 0) for step in (1, 2.5, 5)), 10.0, 60.0)
 
 
 class Histogram:
-    """Counts durations. Any thread; without the GIL a count may be lost.
+    """Counts durations. Thread-safe.
 
     Attributes:
         bounds: of the buckets.
@@ -20,17 +22,20 @@ class Histogram:
         sum_s: of all durations.
     """
 
-    __slots__ = ("bounds", "counts", "sum_s")
+    __slots__ = ("_lock", "bounds", "counts", "sum_s")
 
     def __init__(self) -> None:
         self.bounds = BUCKETS_S
         self.counts = [0] * (len(BUCKETS_S) + 1)
         self.sum_s = 0.0
+        self._lock = Lock()
 
     def add(self, seconds: float) -> None:
         """Count a duration."""
-        self.counts[bisect_left(self.bounds, seconds)] += 1
-        self.sum_s += seconds
+        index = bisect_left(self.bounds, seconds)
+        with self._lock:  # C counts without this lock, since it does so only under the GIL.
+            self.counts[index] += 1
+            self.sum_s += seconds
 
     def read(self) -> tuple[list[int], float]:
         """Return how many are within each of `BUCKETS_S`, then of any length; and their sum."""

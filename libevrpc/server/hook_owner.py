@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.hooks import hook_kind
+from libevrpc.call.variables import call_variable
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import UsageError
 from libevrpc.observe.failures import get_logger
@@ -30,7 +31,7 @@ Lifespan = _Manager | Callable[[], object]
 """A context manager, a function that returns one, or a generator function that yields once."""
 _UNSET = object()
 
-IN_STOP_HOOK: contextvars.ContextVar[object] = contextvars.ContextVar("libevrpc_hook", default=None)
+IN_STOP_HOOK: contextvars.ContextVar[object] = call_variable("libevrpc_hook")
 """The `Hooks` whose stop hook runs in this context."""
 
 

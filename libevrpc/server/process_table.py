@@ -8,6 +8,7 @@ import secrets
 from collections.abc import Sequence
 
 from libevrpc.gen.internal_pb2 import ProcessesResponse
+from libevrpc.system import system
 
 _COLUMNS = 5
 _CELL_BYTES = 8
@@ -22,13 +23,8 @@ _CLAIM_MS = 100
 
 def new_table_memory(processes: int) -> int:
     """Return the descriptor of an empty table that other programs can map."""
-    if hasattr(os, "memfd_create"):  # It needs no folder that can be written.
-        descriptor: int = os.memfd_create("libevrpc-processes")
-    else:  # Python was built for an old glibc, as conda's is.
-        import tempfile
-
-        with tempfile.TemporaryFile() as file:
-            descriptor = os.dup(file.fileno())
+    with system.nameless_file() as file:
+        descriptor = os.dup(file.fileno())
     os.ftruncate(descriptor, _size_bytes(processes))
     return descriptor
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Self, Unpack
 
 from google.protobuf.descriptor import ServiceDescriptor
 
+from libevrpc import gil
 from libevrpc.call.interception import Interceptor
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ServerSettings
@@ -283,6 +284,8 @@ class RpcServer:
             self._parts.lifecycle.start()
         addresses = " ".join(self._parts.state.addresses)
         log.log(self._parts.lifecycle.log_level, "listening on %s", addresses)
+        if gil.was_turned_on():
+            log.warning(gil.TURNED_ON)
 
     def after_fork(self) -> None:
         """Leave the server to the parent process. In a forked child, where it counts as stopped.

@@ -12,7 +12,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import IO, Any, NamedTuple, NoReturn
 
 from libevrpc.system.polling import PollSet, ReadPoll
 
@@ -72,6 +72,12 @@ class Sockets(ABC):
     def open_flag(self) -> tuple[int, int]:
         """Return a pipe for a few integers of eight bytes. Its ends may be the same descriptor."""
         return self.open_pipe()
+
+    def nameless_file(self) -> IO[bytes]:
+        """Return an empty file without a buffer, which is deleted when it is closed."""
+        import tempfile
+
+        return tempfile.TemporaryFile(buffering=0)
 
     def pipe_writer_with_gil(self) -> Callable[[int, bytes], object]:
         """Return a `write_pipe` for a pipe that has room. If possible, it keeps the GIL."""

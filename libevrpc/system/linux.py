@@ -81,7 +81,7 @@ class Linux(Unix):
     @contextlib.contextmanager
     def private_file(self, content: bytes) -> Iterator[str]:
         """Yield the path of a file in memory, so that no key reaches a disk."""
-        with _nameless_file() as file:
+        with self.nameless_file() as file:
             file.write(content)
             yield f"/proc/self/fd/{file.fileno()}"
 
@@ -129,14 +129,14 @@ class Linux(Unix):
                 raise
             yield
 
+    def nameless_file(self) -> IO[bytes]:
+        """Return one in memory, which needs no folder that can be written."""
+        if hasattr(os, "memfd_create"):  # conda-forge's Python is built without it
+            return open(os.memfd_create("libevrpc"), "w+b", buffering=0)
+        import tempfile
 
-def _nameless_file() -> IO[bytes]:
-    if hasattr(os, "memfd_create"):  # conda-forge's Python is built without it
-        return open(os.memfd_create("pem"), "wb", buffering=0)
-    import tempfile
-
-    folder = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-    return tempfile.TemporaryFile(buffering=0, dir=folder)
+        folder = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+        return tempfile.TemporaryFile(buffering=0, dir=folder)
 
 
 def _attach_syn_filter(sock: socket.socket) -> None:

@@ -28,7 +28,7 @@ def steps(monkeypatch):
     clock = itertools.accumulate(iter(lambda: made.take_s, None))
     monkeypatch.setattr(switch_interval, "monotonic_s", clock.__next__)
     monkeypatch.setattr(switch_interval, "_count_waits", itertools.count().__next__)
-    monkeypatch.setattr(switch_interval, "_IS_FREE_THREADED", False)
+    monkeypatch.setattr(switch_interval, "IS_FREE_THREADED", False)
     monkeypatch.setattr(switch_interval, "_usual_s", 0.0)
     yield made
     sys.setswitchinterval(USUAL_S)
@@ -64,7 +64,7 @@ def test_the_kernel_counts_a_wait(monkeypatch):
         return sys.getswitchinterval()
 
     monkeypatch.undo()
-    monkeypatch.setattr(switch_interval, "_IS_FREE_THREADED", False)
+    monkeypatch.setattr(switch_interval, "IS_FREE_THREADED", False)
     assert run_batch(work, None) == SHORT_S
 
 
@@ -77,7 +77,7 @@ def test_every_interval_is_restored_exactly_and_none_is_lengthened():
 
 
 def test_nothing_changes_without_a_gil(monkeypatch):
-    monkeypatch.setattr(switch_interval, "_IS_FREE_THREADED", True)
+    monkeypatch.setattr(switch_interval, "IS_FREE_THREADED", True)
     assert after_a_step() == USUAL_S
 
 

@@ -20,7 +20,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.net.eventloop import EventLoop, on_any_loop
 from libevrpc.net.transport import Transport
 from libevrpc.server.connection.session import Session
-from libevrpc.server.executors import asyncio_handover, executors, workers
+from libevrpc.server.executors import asyncio_handover, executors
 from libevrpc.server.executors.coroutines import CoroutineRunner
 from unit_test.support.http2 import Peer
 from unit_test.support.leak import open_files
@@ -28,7 +28,6 @@ from unit_test.support.rpc import WAIT_S, Raw, pool_of, wait_until
 
 pytestmark = [
     pytest.mark.live,
-    pytest.mark.skipif(not workers.HAS_GIL, reason="without the GIL, no loop is handed over"),
 ]
 
 NEVER_S = 10 * WAIT_S

@@ -305,7 +305,8 @@ class TableCore:
         call.scope.call = call
 
         self.host.calls += 1
-        entry.calls += 1
+        with entry.calls_lock:
+            entry.calls += 1
         self.in_flight[call.number] = call
         self.host.unfinished[call] = None  # before `is_watched` is read: the watch does the reverse
         if not self.host.is_watched:

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from libevrpc.call.batched import ONE_PARAMETER, Batching, results_of
 from libevrpc.call.interception import is_async
+from libevrpc.call.variables import call_variable
 from libevrpc.clock import monotonic_s
 from libevrpc.encoding.hints import BATCHED_MARK, is_batched, signature_of
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
@@ -56,7 +57,7 @@ class Within(NamedTuple):
     declared: tuple[type, ...]
 
 
-WITHIN: ContextVar[Within | None] = ContextVar("libevrpc_batch", default=None)
+WITHIN: ContextVar[Within | None] = call_variable("libevrpc_batch")
 """Set for a batch, and for the interceptors that a plain method's batcher runs in its turn."""
 
 

@@ -21,7 +21,7 @@ from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls.call import CallOwner, ServerCall
 from libevrpc.server.calls.overload import Ticket
-from libevrpc.server.executors.workers import HAS_GIL, Job, WorkerPool
+from libevrpc.server.executors.workers import Job, WorkerPool
 from libevrpc.server.services.methods import MethodEntry
 from libevrpc.system import system
 
@@ -85,7 +85,7 @@ class Executors:
         # A closed asyncio loop drops the last handover, which frees its descriptor.
         self._last_on_asyncio: Callable[[], AsyncioHandover | None] = lambda: None
         # The asyncio loop may get the loop from this instant on.
-        self._to_asyncio_from_s = 0.0 if asyncio_reads and HAS_GIL and system.is_linux else inf
+        self._to_asyncio_from_s = 0.0 if asyncio_reads and system.is_linux else inf
         self._warns_of_signals = asyncio_reads_is_given
         self._submitted_tasks_s = -inf
         self._for_workers: list[ServerCall] = []  # these calls are submitted after this turn

@@ -30,7 +30,6 @@ from libevrpc.server.services.methods import MethodEntry
 
 log = get_logger(__name__)
 
-HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()
 _PATIENCE_S = 0.2
 """How long a lone call waits for the worker of the call before, which only sends its reply."""
 _LONG_TURN_S = 0.03
@@ -223,15 +222,12 @@ class WorkerPool:
     # -- handovers ----------------------------------------------------------------------
 
     def can_run_loop(self, calls: int) -> bool:
-        """Return True if a worker is free to run a loop that has so many calls for it.
-
-        Without the GIL no loop is handed over: workers then run their handlers in parallel.
-        """
+        """Return True if a worker is free to run a loop that has so many calls for it."""
         with self._lock:
             if calls > 1:
                 self.note_overlap()
             is_free = self._busy < self._size or self._has_taker()
-            return HAS_GIL and is_free and not (self._jobs or self._stopping)
+            return is_free and not (self._jobs or self._stopping)
 
     def note_overlap(self) -> None:
         """Note that there are two calls at once."""

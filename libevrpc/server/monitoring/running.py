@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from heapq import nsmallest
-from types import FrameType
 from typing import TYPE_CHECKING, NamedTuple
 
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.table import CallHost
-from libevrpc.server.monitoring.stacks import Stack, awaiting_stack, thread_frames, thread_stack
+from libevrpc.server.monitoring.stacks import Stack, task_stacks, thread_stacks
 
 if TYPE_CHECKING:
     from libevrpc.server.executors.coroutines import CoroutineRunner
@@ -43,18 +42,28 @@ def must_return(call: ServerCall) -> bool:
     return not call.replied_early and (call.ended or not call.request.oneway)
 
 
-def stack_of(
-    call: ServerCall, runner: CoroutineRunner | None, frames: Mapping[int, FrameType]
-) -> Stack:
-    """Return where the handler of a call is, given `thread_frames`."""
-    entry = call.entry
-    if not entry.is_async or runner is None:
-        return thread_stack(frames.get(call.thread))
-    task = (entry.batcher and entry.batcher.running) or runner.tasks.get(call)
-    coroutine = None if task is None else task.get_coro()
-    if getattr(coroutine, "cr_running", False):
-        return thread_stack(frames.get(runner.thread))
-    return awaiting_stack(coroutine)
+def stacks_of(
+    calls: Iterable[ServerCall], runner: CoroutineRunner | None
+) -> dict[ServerCall, Stack]:
+    """Return where the handlers of these calls are."""
+    threads: dict[ServerCall, int] = {}
+    suspended: dict[ServerCall, object] = {}
+    for call in calls:
+        entry = call.entry
+        if not entry.is_async or runner is None:
+            threads[call] = call.thread
+            continue
+        task = (entry.batcher and entry.batcher.running) or runner.tasks.get(call)
+        coroutine = None if task is None else task.get_coro()
+        if getattr(coroutine, "cr_running", False):
+            threads[call] = runner.thread
+        else:
+            suspended[call] = coroutine
+    by_thread = thread_stacks(set(threads.values()))
+    stacks = {call: by_thread.get(thread, ()) for call, thread in threads.items()}
+    if runner is not None:
+        stacks.update(zip(suspended, task_stacks(list(suspended.values()), runner), strict=True))
+    return stacks
 
 
 def list_running(
@@ -69,9 +78,10 @@ def list_running(
     def rank(call: ServerCall) -> tuple[bool, bool, float]:
         return call not in stuck, any(call.entry.streams), call.arrived_s
 
-    frames = thread_frames()
+    listed = nsmallest(LISTED_MAX, calls, key=rank)
+    stacks = stacks_of(listed, runner)
     rows = []
-    for call in nsmallest(LISTED_MAX, calls, key=rank):
+    for call in listed:
         hop = call.scope.awaited_hop()
         row = RunningCall(
             "STUCK" if call in stuck else _state_of(call),
@@ -81,7 +91,7 @@ def list_running(
             " ".join(call.owner.identities(call)),
             "" if hop is None else f"{hop.label} at {hop.address or 'no server yet'}",
             pid,
-            stack_of(call, runner, frames),
+            stacks[call],
         )
         if not call.returned_s:  # or its thread may be in another call by now
             rows.append(row)

@@ -1,43 +1,117 @@
-"""Read where threads and tasks are: functions, file names and lines, never source or values."""
+"""Read where threads and tasks are: functions, file names and lines, never source or values.
+
+Without the GIL, reading a frame that another thread may be running can crash the interpreter
+(python/cpython#152355). Threads are then read by `faulthandler`, which stops them meanwhile, and
+coroutines on the thread of their loop.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import faulthandler
 import gc
 import inspect
 import os
+import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+import threading
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextvars import Context
 from itertools import dropwhile
-from threading import get_ident
 from types import FrameType
+from typing import TYPE_CHECKING, NamedTuple
+
+from libevrpc import gil
+from libevrpc.system import system
+
+if TYPE_CHECKING:
+    from libevrpc.server.executors.coroutines import CoroutineRunner
 
 FRAMES_MAX = 30
 """Of one stack, the innermost ones."""
 _FRAMEWORKS = "libevrpc", "threading", "asyncio", "uvloop"
+_LOOP_ANSWERS_S = 0.1
+"""An asyncio loop that takes longer is blocked, and its tasks get no stacks."""
+# The format is that of Python/traceback.c, which writes at most 100 threads and 100 frames of each.
+_DUMPED_THREAD = re.compile(r"^Thread 0x(\w+).*\n((?:  .*\n)*)", re.MULTILINE)
+_DUMPED_FRAME = re.compile(r'  File "(.*)", line (\S+) in (.*)')
+_ESCAPE = re.compile(r"\\(?:x[89a-f][0-9a-f]|u[0-9a-f]{4}|U[0-9a-f]{8})")
 
 Stack = tuple[str, ...]
 """The frames as `function (folder/file.py:LINE)`, the innermost first."""
 
 
-def thread_frames() -> Mapping[int, FrameType]:
-    """Return the innermost frame of each other thread, by its id."""
+class _Place(NamedTuple):
+    function: str
+    file: str
+    line: object
+    is_framework: bool
+
+
+def thread_stacks(threads: Collection[int]) -> dict[int, Stack]:
+    """Return the stacks of other threads, by their ids. One that cannot be read is left out."""
+    if not threads:
+        return {}
+    if not gil.is_enabled():
+        return _dumped_stacks(threads)
     frames = sys._current_frames()  # noqa: SLF001 - it is documented
-    del frames[get_ident()]  # a cycle with the caller would keep the locals of all handlers alive
-    return frames
+    # A cycle with this frame would keep the locals of all handlers alive.
+    del frames[threading.get_ident()]
+    return {each: _stack_from(frames[each]) for each in threads if each in frames}
 
 
-def thread_stack(innermost: FrameType | None) -> Stack:
-    """Return the stack of a thread."""
-    frames = []
+def _stack_from(innermost: FrameType | None) -> Stack:
+    places = []
     while innermost is not None:
-        frames.append(innermost)
+        places.append(_place_of(innermost))
         innermost = innermost.f_back
-    return _shown(frames[::-1])
+    return _shown(places[::-1])
+
+
+def _dumped_stacks(threads: Collection[int]) -> dict[int, Stack]:
+    try:
+        with system.nameless_file() as file:  # A full pipe would block while all threads stand.
+            faulthandler.dump_traceback(file.fileno())
+            file.seek(0)
+            dump = file.read().decode(errors="replace").replace("\r\n", "\n")
+    except OSError:  # The process has no descriptor left, or no folder that it may write to.
+        return {}
+    files = (getattr(sys.modules.get(name), "__file__", None) for name in _FRAMEWORKS)
+    frameworks = tuple(file.removesuffix("__init__.py") for file in files if file)
+    stacks = {}
+    for thread, lines in _DUMPED_THREAD.findall(dump):
+        if int(thread, 16) in threads:
+            frames = _DUMPED_FRAME.findall(_ESCAPE.sub(_unescaped, lines))[::-1]
+            places = [_Place(name, at, n, at.startswith(frameworks)) for at, n, name in frames]
+            stacks[int(thread, 16)] = _shown(places)
+    return stacks
+
+
+def _unescaped(escape: re.Match[str]) -> str:
+    return escape[0].encode().decode("unicode_escape", "replace")
+
+
+def task_stacks(coroutines: Sequence[object], runner: CoroutineRunner) -> list[Stack]:
+    """Return the stacks of suspended coroutines of the server's asyncio loop."""
+    stacks: list[Stack] = [()] * len(coroutines)
+    is_read = threading.Event()
+
+    def read() -> None:
+        stacks[:] = map(awaiting_stack, coroutines)
+        is_read.set()
+
+    if gil.is_enabled() or runner.is_current():
+        read()
+    elif coroutines:
+        with contextlib.suppress(RuntimeError):  # The program has closed its loop.
+            runner.loop.call_soon_threadsafe(read, context=Context())
+            is_read.wait(_LOOP_ANSWERS_S)
+    return stacks.copy()
 
 
 def awaiting_stack(coroutine: object) -> Stack:
     """Return the stack of a suspended coroutine. `Task.get_stack` has only its outermost frame."""
-    return _shown(list(_awaiting_frames(coroutine)))
+    return _shown(list(map(_place_of, _awaiting_frames(coroutine))))
 
 
 def _awaiting_frames(awaited: object) -> Iterator[FrameType]:
@@ -55,29 +129,29 @@ def _awaiting_frames(awaited: object) -> Iterator[FrameType]:
             yield frame
 
 
-def _shown(outermost_first: list[FrameType]) -> Stack:
+def _place_of(frame: FrameType) -> _Place:
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    code = frame.f_code
+    return _Place(code.co_qualname, code.co_filename, frame.f_lineno, package in _FRAMEWORKS)
+
+
+def _shown(outermost_first: list[_Place]) -> Stack:
     """Return the frames from the program's first one on, or all if it has none."""
-    frames = list(dropwhile(_is_framework, outermost_first)) or outermost_first
-    return tuple(map(_line_of, _without_inner_steps(frames)))[::-1][:FRAMES_MAX]
+    places = list(dropwhile(lambda each: each.is_framework, outermost_first)) or outermost_first
+    return tuple(map(_line_of, _without_inner_steps(places)))[::-1][:FRAMES_MAX]
 
 
-def _is_framework(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).partition(".")[0] in _FRAMEWORKS
-
-
-def _without_inner_steps(frames: Iterable[FrameType]) -> Iterator[FrameType]:
+def _without_inner_steps(places: Iterable[_Place]) -> Iterator[_Place]:
     """Yield the frames, but of each call into a framework only the first, which names the wait."""
     was_framework = False
     is_in_program = False
-    for frame in frames:
-        is_framework = _is_framework(frame)
-        is_in_program |= not is_framework
-        if not (is_in_program and is_framework and was_framework):
-            yield frame
-        was_framework = is_framework
+    for place in places:
+        is_in_program |= not place.is_framework
+        if not (is_in_program and place.is_framework and was_framework):
+            yield place
+        was_framework = place.is_framework
 
 
-def _line_of(frame: FrameType) -> str:
-    folder, file = os.path.split(frame.f_code.co_filename)
-    name = os.path.join(os.path.basename(folder), file)
-    return f"{frame.f_code.co_qualname} ({name}:{frame.f_lineno})"
+def _line_of(place: _Place) -> str:
+    folder, file = os.path.split(place.file)
+    return f"{place.function} ({os.path.join(os.path.basename(folder), file)}:{place.line})"

@@ -25,7 +25,7 @@ from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.table import CallHost
 from libevrpc.server.executors.executors import runs_inline
 from libevrpc.server.monitoring import running
-from libevrpc.server.monitoring.stacks import Stack, thread_frames, thread_stack
+from libevrpc.server.monitoring.stacks import Stack, thread_stacks
 
 if TYPE_CHECKING:
     import asyncio
@@ -239,10 +239,8 @@ class StuckWatch:
 
     def _log_handlers(self, calls: list[ServerCall], now_s: float) -> None:
         """Log one entry for each place in which handlers of a method are stuck."""
-        frames = thread_frames()
-        runner = self._find_runner()
-        places = [(call.entry.label, running.stack_of(call, runner, frames)) for call in calls]
-        counts = Counter(each for each, c in zip(places, calls, strict=True) if not c.returned_s)
+        stacks = running.stacks_of(calls, self._find_runner())
+        counts = Counter((call.entry.label, stacks[call]) for call in calls if not call.returned_s)
         for (method, stack), count in counts.items():
             if self._lines.due((method, stack), now_s):
                 text = "handler is stuck %g s after its deadline method=%s count=%d stack: %s"
@@ -265,7 +263,7 @@ class StuckWatch:
 
 
 def _stack_of_loop(runner: CoroutineRunner) -> Stack:
-    return thread_stack(thread_frames().get(runner.thread))
+    return thread_stacks([runner.thread]).get(runner.thread, ())
 
 
 def _line(stack: Stack) -> str:

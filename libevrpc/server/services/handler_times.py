@@ -1,7 +1,7 @@
 """How long handlers compute and wait, and how many workers they need.
 
 A thread that waits for W and computes for C keeps a core busy for C / (W + C) of its time, so
-(W + C) / C threads fill one core. A Python process counts as one core.
+(W + C) / C threads fill one core. With the GIL, a process can use no more than that.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from time import process_time, thread_time
 from typing import Any
 
+from libevrpc import gil
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import WORKERS_MAX
 
@@ -111,13 +112,15 @@ class HandlerTimes:
             return self._handler(*arguments)
         finally:
             took_s, cpu_s = monotonic_s() - began_s, thread_time() - thread_s
-            self.add(took_s, cpu_s, process_time() - process_s - cpu_s, load)
+            cores = gil.usable_cores()
+            self.add(took_s, cpu_s, (process_time() - process_s - cpu_s) / cores, load / cores)
 
     def add(self, took_s: float, cpu_s: float, others_cpu_s: float, load: float) -> None:
         """Add a run: its duration, its processor time, and that of other threads meanwhile.
 
         `load` is the process's share of processor time before the run. It decides whether the wait
-        counts: a choice by the run itself would favour those that do not wait.
+        counts: a choice by the run itself would favour those that do not wait. The last two
+        arguments are means over the cores that the process can use.
         """
         self._cpu_samples += 1
         self.cpu_s = _mean(self.cpu_s, cpu_s, self._cpu_samples)

@@ -11,6 +11,7 @@ from typing import Any
 from libevrpc.call.nested import Dependencies
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, UsageError
+from libevrpc.native import Lock
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.metrics import Histogram
 from libevrpc.observe.throttle import Throttle
@@ -39,7 +40,7 @@ _NAMED_MAX = 20
 class MethodEntry:
     """One method: its handler, and how its messages are read and written. Thread-safe.
 
-    Many threads write its figures without a lock. Without the GIL that can lose a value.
+    Its counts are exact. Its mean times are estimates, which threads update without a lock.
 
     Attributes:
         service, method: full service name and method name, as in requests.
@@ -62,7 +63,7 @@ class MethodEntry:
         unremarkable_s: a shorter run changes nothing, so it need not be `measured`.
         times: processor and waiting time of some of its runs.
         latency: of all its calls.
-        calls: how often it was called.
+        calls, calls_lock: how often it was called, and what loops hold while they count in Python.
         dependencies: count the calls of its handler, with those of its service's other handlers.
         warnings: about an inline handler that is slow, and one-way calls that expire.
 
@@ -78,6 +79,7 @@ class MethodEntry:
         "batcher",
         "callers",
         "calls",
+        "calls_lock",
         "deadline_limiter",
         "declared",
         "declared_kinds",
@@ -147,6 +149,7 @@ class MethodEntry:
         if self.suspends:  # calling it only makes an awaitable, so there is nothing to measure
             self.times.due_s = inf
         self.calls = 0
+        self.calls_lock = Lock()
         self.dependencies = Dependencies()
         self._mean_s = 1.0  # counts as slow until the first run is measured
         self.unremarkable_s = FAST_HANDLER_S if inline else inf if self.suspends else 0.0

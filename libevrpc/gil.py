@@ -1,0 +1,30 @@
+"""Whether the threads of this process run Python in parallel.
+
+Free-threaded Python turns its GIL on for good when it imports an extension that needs it
+(https://docs.python.org/3/howto/free-threading-python.html).
+"""
+
+import os
+import sys
+
+IS_FREE_THREADED = "free-threading" in sys.version
+"""The interpreter can run without the GIL. That page names this test; Windows has no `abiflags`."""
+TURNED_ON = (
+    "a module has turned the GIL back on, so all threads share one core;"
+    " to find it, run with PYTHONWARNINGS=error::RuntimeWarning"
+)
+
+
+def is_enabled() -> bool:
+    """Return True if only one thread at a time runs Python."""
+    return not IS_FREE_THREADED or bool(getattr(sys, "_is_gil_enabled", lambda: True)())
+
+
+def was_turned_on() -> bool:
+    """Return True if the GIL is on because of a module, and not because of `PYTHON_GIL=1`."""
+    return IS_FREE_THREADED and is_enabled() and getattr(sys.flags, "gil", None) != 1
+
+
+def usable_cores() -> int:
+    """Return how many cores the threads of this process can keep busy with Python code."""
+    return 1 if is_enabled() else getattr(os, "process_cpu_count", os.cpu_count)() or 1
