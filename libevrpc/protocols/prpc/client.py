@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from libevrpc.errors import Errno, ProtocolError
-from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta, StreamSettings
 from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
 from libevrpc.protocols.engine import IDLE, ClientEngine, Sender
 from libevrpc.protocols.events import (
@@ -55,6 +54,7 @@ from libevrpc.protocols.prpc.extensions import (
     read_late,
     reads_expiries,
 )
+from libevrpc.protocols.prpc.meta import RpcMeta, StreamFrameMeta, StreamSettings
 from libevrpc.protocols.prpc.streams import DATA, RAW_KEY, RST, PrpcEngine, StreamState
 from libevrpc.protocols.windows import Windows
 

@@ -39,13 +39,6 @@ from libevrpc.encoding.buffers import SHARED_BYTES_MIN, MessageBuffer, new_buffe
 from libevrpc.encoding.checksum import CRC32C, checksum_fault, masked_crc32c
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, ProtocolError, RpcError
-from libevrpc.gen.rpc_meta_pb2 import (
-    RpcMeta,
-    RpcRequestMeta,
-    StreamFrameMeta,
-    StreamSettings,
-    UserField,
-)
 from libevrpc.native import replaceable
 from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
 from libevrpc.protocols.arrival import Arrival
@@ -61,6 +54,14 @@ from libevrpc.protocols.events import (
     Request,
     Streams,
     Switch,
+)
+from libevrpc.protocols.prpc.meta import (
+    RpcMeta,
+    RpcRequestMeta,
+    StreamFrameMeta,
+    StreamSettings,
+    UserField,
+    encode_varint,
 )
 
 MAGIC: Final = b"PRPC"
@@ -663,10 +664,10 @@ class EncoderCore:
         if (begins := self._begins.get(timeout_ms)) is None:
             if len(self._begins) >= _TIMEOUTS_MAX:
                 self._begins.clear()
-            call = self._names + b"\x40" + _encode_varint(min(timeout_ms, TIMEOUT_MS_MAX))
-            begins = b"\x0a" + _encode_varint(len(call)) + call + b"\x20"
+            call = self._names + b"\x40" + encode_varint(min(timeout_ms, TIMEOUT_MS_MAX))
+            begins = b"\x0a" + encode_varint(len(call)) + call + b"\x20"
             self._begins[timeout_ms] = begins
-        meta = begins + _encode_varint(correlation_id) + self._ends
+        meta = begins + encode_varint(correlation_id) + self._ends
         return _pack_header(MAGIC, len(meta) + len(payload), len(meta)) + meta + payload
 
 
@@ -694,9 +695,8 @@ class PrpcEncoder(EncoderCore):
             fields = {**(fields or {}), ONEWAY_FIELD: "1"}
             if extras == _ONLY_ONEWAY:
                 return self.encode(correlation_id, payload, timeout_ms, fields, None)
-        meta = _request_meta(*self._head.name, timeout_ms, extras.log_id)
-        if extras.streams is not None:
-            meta.stream_settings.CopyFrom(stream_settings(correlation_id, extras.streams))
+        offer = None if extras.streams is None else stream_settings(correlation_id, extras.streams)
+        meta = _request_meta(*self._head.name, timeout_ms, extras.log_id, offer)
         frame = _frame(meta, correlation_id, payload, self._head.content_type, fields, extras)
         return frame if extras.streams is None else Offer(frame, extras.streams)
 
@@ -767,10 +767,9 @@ def encode_reply(
         RpcError: 2002, the metadata is too long for any peer.
     """
     if not (attachment or compress_type or user_fields or checksum or len(payload) >= LONG_BYTES):
-        encoded = _REPLY_BEGINS + _encode_varint(correlation_id) + _content_type_field(content_type)
+        encoded = _REPLY_BEGINS + encode_varint(correlation_id) + _content_type_field(content_type)
         return _pack_header(MAGIC, len(encoded) + len(payload), len(encoded)) + encoded + payload
-    meta = RpcMeta()
-    meta.response.SetInParent()
+    meta = RpcMeta(response={})
     extras = RequestExtras(attachment, compress_type, checksum=checksum)
     return _frame(meta, correlation_id, payload, content_type, user_fields, extras)
 
@@ -788,9 +787,8 @@ def encode_error(
     metadata that is too long for any peer only the status is sent.
     """
     assert errno != 0, "an error reply needs a number"
-    meta = RpcMeta()
-    meta.response.error_code = errno
-    meta.response.error_text = _cut_text(text.encode("utf-8", "replace"), ERROR_TEXT_BYTES_MAX)
+    sent_text = _cut_text(text.encode("utf-8", "replace"), ERROR_TEXT_BYTES_MAX)
+    meta = RpcMeta(response={"error_code": errno, "error_text": sent_text})
     try:
         return bytes(_frame(meta, correlation_id, payload, user_fields=user_fields))
     except RpcError:
@@ -819,14 +817,17 @@ def with_fields(frame: Frame, more: RpcMeta) -> Frame:
     return Pieces(start, *rest) if rest else start
 
 
-def _request_meta(service: str, method: str, timeout_ms: int, log_id: int) -> RpcMeta:
-    meta = RpcMeta()
-    meta.request.service_name = service.encode()
-    meta.request.method_name = method.encode()
+def _request_meta(
+    service: str, method: str, timeout_ms: int, log_id: int, offer: StreamSettings | None = None
+) -> RpcMeta:
+    request = {
+        "service_name": service.encode(),
+        "method_name": method.encode(),
+        "timeout_ms": min(timeout_ms, TIMEOUT_MS_MAX),
+    }
     if log_id:
-        meta.request.log_id = log_id
-    meta.request.timeout_ms = min(timeout_ms, TIMEOUT_MS_MAX)
-    return meta
+        request["log_id"] = log_id
+    return RpcMeta(request=request, stream_settings=offer)
 
 
 def _cut_text(text: bytes, bytes_max: int) -> bytes:
@@ -877,21 +878,4 @@ def _frame(
 
 
 def _content_type_field(content_type: int) -> bytes:
-    return b"\x50" + _encode_varint(content_type) if content_type else b""
-
-
-def _encode_varint(value: int) -> bytes:
-    """Encode an int64 as protobuf does: negatives as their 64-bit two's complement."""
-    if 0 <= value < 0x80:
-        return bytes((value,))
-    if 0 <= value < 0x4000:
-        return bytes((value & 0x7F | 0x80, value >> 7))
-    if 0 <= value < 0x200000:
-        return bytes((value & 0x7F | 0x80, value >> 7 & 0x7F | 0x80, value >> 14))
-    rest = value & 0xFFFFFFFFFFFFFFFF
-    encoded = bytearray()
-    while rest >= 0x80:
-        encoded.append(rest & 0x7F | 0x80)
-        rest >>= 7
-    encoded.append(rest)
-    return bytes(encoded)
+    return b"\x50" + encode_varint(content_type) if content_type else b""

@@ -8,7 +8,6 @@ from functools import partial
 
 from libevrpc.encoding.compress import compress
 from libevrpc.errors import ORIGIN_FIELD, Errno, ProtocolError, RpcError, StatusCode
-from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta
 from libevrpc.net.pieces import Frame
 from libevrpc.protocols.arrival import Arrival, ArrivalLimit
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
@@ -63,6 +62,7 @@ from libevrpc.protocols.prpc.extensions import (
     read_fragments_id,
     read_hello,
 )
+from libevrpc.protocols.prpc.meta import RpcMeta, StreamFrameMeta
 from libevrpc.protocols.prpc.streams import CLOSE, DATA, FEEDBACK, RST, PrpcEngine, StreamState
 from libevrpc.protocols.windows import Windows
 
@@ -315,8 +315,8 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         stream: _Stream | None = request.state
         if stream is not None and stream.connected and not stream.ended and any(stream.streams):
             written = write_fields(fields)
-            fields_bytes = sum(each.ByteSize() + _FIELD_PREFIX_BYTES for each in written)
-            if fields_bytes + _STREAM_META_BYTES < META_BYTES_MAX:
+            sizes = (len(each.SerializeToString()) + _FIELD_PREFIX_BYTES for each in written)
+            if sum(sizes) + _STREAM_META_BYTES < META_BYTES_MAX:
                 self.emit(stream, FEEDBACK, initial_fields=written)
         return False
 

@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeVar
 
 from libevrpc.errors import RpcError, StatusCode
-from libevrpc.gen.rpc_meta_pb2 import StreamFrameMeta, StreamSettings
 from libevrpc.protocols.engine import STREAM_UNSENT_BYTES
 from libevrpc.protocols.events import (
     UNARY,
@@ -36,6 +35,7 @@ from libevrpc.protocols.prpc.codec import (
     encode_stream_frame,
 )
 from libevrpc.protocols.prpc.extensions import FEATURES
+from libevrpc.protocols.prpc.meta import StreamFrameMeta, StreamSettings
 from libevrpc.protocols.prpc.sending import PrpcSender
 from libevrpc.protocols.windows import STEP_BYTES, Window, Windows, update_bytes
 
