@@ -26,7 +26,7 @@ from libevrpc.server.connection.session import Session
 from libevrpc.server.monitoring.stacks import awaiting_stack, thread_stacks
 from libevrpc.server.services.handlers import has_no_body
 
-needs_c = pytest.mark.skipif(not native.IN_USE, reason="the C extension is not in use")
+needs_c = pytest.mark.skipif(not native.IS_WHOLE, reason="the C extension is not in use")
 
 EXITING = """
 import atexit, os

@@ -20,7 +20,7 @@ from typing import Any, TypeVar, cast
 from libevrpc.gil import IS_FREE_THREADED
 from libevrpc.system import system
 
-__all__ = ["DESCRIPTION", "IN_USE", "Lock", "accelerated", "replace_time", "replaceable"]
+__all__ = ["DESCRIPTION", "IN_USE", "IS_WHOLE", "Lock", "accelerated", "replace_time", "replaceable"]
 
 _Class = TypeVar("_Class", bound=type)
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -42,6 +42,8 @@ def _load() -> tuple[ModuleType | None, str]:
 
 _module, DESCRIPTION = _load()
 IN_USE = _module is not None
+IS_WHOLE = IN_USE and not IS_FREE_THREADED
+"""Loops and calls run in C, and not only the codecs."""
 Lock: Callable[[], threading.Lock] = getattr(_module, "Lock", threading.Lock)
 """Makes a lock that each call takes. It has no time-outs."""
 

@@ -5,7 +5,6 @@ import contextlib
 import queue
 import threading
 
-import grpc
 import pytest
 
 from libevrpc import Errno, RpcError, RpcServer, StatusCode
@@ -86,6 +85,7 @@ def test_a_result_that_cannot_be_sent_fails_its_call(way, setup_name, caplog):
 
 @over(handlers=WITH_CONTROLLER)
 def test_a_status_may_be_a_number_or_one_of_grpcio(way):
+    grpc = pytest.importorskip("grpc")  # It has no wheel for free-threaded Python.
     codes = {2: "UNKNOWN", 5: "NOT_FOUND", 99: "UNKNOWN", grpc.StatusCode.ABORTED: "ABORTED"}
     for given, name in codes.items():
         way.behave(lambda text, context, given=given: context.set_code(given) or text)

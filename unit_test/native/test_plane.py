@@ -41,6 +41,8 @@ from unit_test.support.rpc import ECHO, WAIT_S, Raw, body, echo_pb2, request, wa
 
 pytestmark = pytest.mark.live
 needs_c = pytest.mark.skipif(not native.IN_USE, reason=f"data plane: {native.DESCRIPTION}")
+needs_all_c = pytest.mark.skipif(not native.IS_WHOLE, reason=f"data plane: {native.DESCRIPTION}")
+CODECS = {"FrameCutter", "EncoderCore", "DecoderCore"}
 
 PACKAGE = Path(native.__file__).parent.parent
 REPLACEABLE = [
@@ -76,7 +78,8 @@ def test_a_type_has_the_attributes_and_methods_of_its_class(path, name):
     if "__slots__" not in names:
         names |= set(vars(reference(None, None)))
     in_c = native.replaceable(reference)
-    assert (in_c is not reference, public(vars(in_c))) == (True, public(names))
+    assert (in_c is not reference) == (native.IS_WHOLE or name in CODECS)
+    assert in_c is reference or public(vars(in_c)) == public(names)
 
 
 def test_the_lock_excludes_other_threads_and_loses_no_waiter():
@@ -202,7 +205,8 @@ def plain_frames(draw, side):
         first = request_meta(**draw(REQUEST_FIELDS))
     else:
         first = RpcMeta(response=draw(RESPONSE_FIELDS)).SerializeToString()
-    meta.user_fields.extend(codec.write_fields(draw(METADATA)))
+    for key, value in draw(METADATA).items():
+        meta.user_fields.add(key=key.encode(), value=value.encode())
     if attachment := draw(BYTES):
         meta.attachment_size = len(attachment)
     return frame_of(first + meta.SerializeToString(), draw(BYTES) + attachment)
@@ -347,7 +351,7 @@ def passing(call):
     yield
 
 
-@needs_c
+@needs_all_c
 @pytest.mark.parametrize("inline", [True, False])
 @pytest.mark.parametrize("feature", ["controller", "metadata", "interceptor", "tls", "token"])
 def test_a_feature_does_not_leave_the_fast_path(

@@ -19,7 +19,7 @@ from libevrpc.protocols.events import UNARY
 from libevrpc.protocols.http2 import fields as rules
 from libevrpc.protocols.http2 import hpack as ours
 from libevrpc.protocols.http2.frames import Http2Error
-from unit_test.native.test_plane import in_python, needs_c
+from unit_test.native.test_plane import in_python, needs_all_c, needs_c
 from unit_test.support.rpc import ECHO, WAIT_S, echo_pb2, request
 
 pytestmark = [pytest.mark.live, needs_c]
@@ -141,6 +141,7 @@ def through_chain(acts, repeatable, failing_check, steps):
     return [*log, call.response, len(call.entered), call.repeats_left]
 
 
+@needs_all_c
 def test_interceptors_are_driven_as_in_python():
     kinds = "yields", "refuses", "answers", "answers and yields", "returns", "repeats", "raises"
     in_c = Call.__init__, Chain.enter, Chain.leave
@@ -178,6 +179,7 @@ def with_stub(wire, interceptors, use):
 
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 @pytest.mark.parametrize("interceptors", [[], [passing]], ids=["plain", "intercepted"])
+@needs_all_c
 def test_an_awaited_call_that_succeeds_needs_no_attempts(monkeypatch, wire, interceptors):
     async def use(method):
         await method(request("connects"))

@@ -10,13 +10,13 @@ from libevrpc.net.eventloop import EventLoop
 from unit_test.support.pausing import racing
 
 # C has no lines to pause at, so test_without_c.py runs the races in a process of their own.
-collect_ignore_glob = ["test_*_races.py"] if native.IN_USE else ["test_without_c.py"]
+collect_ignore_glob = ["test_*_races.py"] if native.IS_WHOLE else ["test_without_c.py"]
 
 
 @pytest.fixture
 def race(request, caplog):
     """Give a `Race` in which the library waits. An error in the log fails the test."""
-    if native.IN_USE:
+    if native.IS_WHOLE:
         pytest.skip("C has no lines to pause at: set LIBEVRPC_PURE=1")
     with racing(request.config.getoption("race_pauses")) as made:
         yield made

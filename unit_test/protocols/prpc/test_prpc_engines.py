@@ -309,7 +309,7 @@ def test_a_reply_without_an_acceptance_ends_the_call(outcome):
 def test_an_acceptance_of_another_kind_or_no_reply_at_all_ends_the_call():
     pair = Pair()
     pair.frame(streams=BOTH_STREAMS)
-    settings = RpcMeta(stream_settings=codec.stream_settings(0, UNARY))
+    settings = codec.RpcMeta(stream_settings=codec.stream_settings(0, UNARY))
     accepted = codec.with_fields(codec.encode_reply(1, b""), settings)
     assert [type(each) for each in events_of(pair.client, stream_frame(1, DATA, accepted))] == [
         Reply

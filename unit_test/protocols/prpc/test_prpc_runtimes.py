@@ -29,6 +29,8 @@ print(len(golden.GOLDEN), "vectors")
 @pytest.mark.live
 @pytest.mark.parametrize("implementation", ["upb", "python"])
 def test_golden_bytes_read_the_same_on_each_implementation(implementation: str) -> None:
+    if implementation == "upb":
+        pytest.importorskip("google._upb._message")  # Free-threaded Python lacks it.
     done = subprocess.run(
         [sys.executable, "-c", REPLAY, implementation],
         cwd=ROOT,
