@@ -60,7 +60,10 @@ class HookOwner:
         self.on_cancel: Callable[[BaseException], Awaitable[object]] | None = None
         self.on_early_end: Callable[[str], object] = bool
         self._context = contextvars.Context()
-        self._context_lock = threading.RLock()  # A context refuses a second thread.
+        # A context refuses a second thread. Without the GIL, even reading it needs the lock:
+        # CPython 3.14 crashes if another thread sets a variable meanwhile (Python/context.c).
+        self._context_lock = threading.RLock()
+        self._stopped_by: object = None  # the value of `IN_STOP_HOOK` in its stop hooks
         self._task: HookTask | None = None
         self._inherited: dict[contextvars.ContextVar[Any], object] = {}
         for hook in (*starts, *stops):
@@ -77,30 +80,36 @@ class HookOwner:
         with self._context_lock:
             return self._context.run(function)
 
+    def _copy_context(self) -> contextvars.Context:
+        with self._context_lock:
+            return self._context.copy()
+
     def inherit_variables(self) -> None:
         """Copy the caller's context variables, except those that a hook has set."""
+        own = self._copy_context()
         for variable, value in contextvars.copy_context().items():
-            if self._context.get(variable, _UNSET) is self._inherited.get(variable, _UNSET):
+            if own.get(variable, _UNSET) is self._inherited.get(variable, _UNSET):
                 self.call(partial(variable.set, value))
                 self._inherited[variable] = value
 
     @contextlib.contextmanager
     def sharing_variables(self) -> Iterator[None]:
         """Pass the context variables that a hook sets within the block on to the caller."""
-        before = self._context.copy()
+        before = self._copy_context()
         yield
-        for variable, value in self._context.items():
+        for variable, value in self._copy_context().items():
             if before.get(variable, _UNSET) is not value:
                 variable.set(value)
 
     def begin_stop(self) -> None:
         """Note that the server begins to run its stop hooks, in the caller's context."""
         self.inherit_variables()
+        self._stopped_by = IN_STOP_HOOK.get()
         self.is_stopping = True
 
     def is_caller_a_stop_hook(self) -> bool:
         """Return True in a stop hook of this server, and in the tasks that it starts."""
-        return self.is_stopping and IN_STOP_HOOK.get() is self._context.get(IN_STOP_HOOK)
+        return self.is_stopping and IN_STOP_HOOK.get() is self._stopped_by
 
     def task_on(self, loop: asyncio.AbstractEventLoop) -> HookTask:
         """Return the task of the async hooks."""
