@@ -205,7 +205,9 @@ class Lifecycle:
             raise
 
     def _read_totals(self) -> Totals:
-        return read_totals(self._threads.pool, self._services.methods)
+        runner = self._threads.runner
+        asyncio_thread = None if runner is None else runner.thread
+        return read_totals(self._threads.pool, self._services.methods, asyncio_thread)
 
     def _new_digests(self) -> Callable[[], bytes]:
         """Return a function that makes the digest of each report to a center."""

@@ -93,7 +93,7 @@ class Registration:
         self._tags: tuple[str, ...] = ()
         digests = [new_digests() if each.scheme == "center" else bytes for each in targets]
         self._samples: list[Callable[[], LoadSample]] = [
-            LoadSampler(statistics, settings.workers, totals, each).sample
+            LoadSampler(statistics, settings.workers, totals, each, settings.processes).sample
             if statistics
             else _no_load
             for each in digests

@@ -13,6 +13,7 @@ import contextlib
 import math
 import os
 import sys
+import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
 from itertools import zip_longest
@@ -124,18 +125,20 @@ class LoadSampler:
         workers: int,
         totals: Callable[[], Totals] = Totals,
         digest: Callable[[], bytes] = bytes,
+        processes: int = 1,
     ) -> None:
-        """Begin to measure a server that has had no calls yet."""
+        """Begin to measure one of the `processes` of a server, which has had no calls yet."""
         self._statistics, self._totals = statistics, totals
         self._make_digest = digest
         self._digest = b""
-        self._processors = _usable_processors()
+        self._processes = processes
         self._quota = CpuQuota()
         self._then_s = monotonic_s()
         self._meter = UsageMeter(workers, self._then_s)
         self._services = ServiceMeter(self._then_s)
         self._calls = 0
         self._inline_s: Sequence[float] = ()
+        self._loop_cpu_s: dict[int, float] = {}
         self._cpu_s = _cpu_seconds()
         self._host = _host_seconds()
         self._usage: Usage | None = None
@@ -176,13 +179,23 @@ class LoadSampler:
             statistics.succeeded,
             statistics.failed + statistics.refused + statistics.expired + statistics.cancelled,
             totals.faults,
-            max(self._cpu, throttled, blocked),
+            max(self._cpu, throttled, blocked, self._busiest_loop_s(totals) / span_s),
             self._host_load,
         )
         self._services.measure(now_s, totals.services)
         self._digest = self._make_digest()
         self._qps = max(0, statistics.calls - self._calls) / span_s
         self._then_s, self._calls, self._inline_s = now_s, statistics.calls, totals.inline_s
+
+    def _busiest_loop_s(self, totals: Totals) -> float:
+        """Return the CPU time of the busiest thread that has run a loop since the last sample.
+
+        A loop can use only one processor, so it may be saturated in a process that has idle ones.
+        """
+        before = self._loop_cpu_s
+        now = _thread_cpu_seconds(totals.loop_threads) if _usable_processors() > 1 else {}
+        self._loop_cpu_s = now
+        return max((now[each] - before[each] for each in now if each in before), default=0.0)
 
     def _processor_shares(self, span_s: float) -> tuple[float, float, float]:
         """Return the CPU use, the share of periods that used up a quota, and the host's load.
@@ -192,7 +205,9 @@ class LoadSampler:
         """
         cpu_s, (idle_s, all_s) = _cpu_seconds(), _host_seconds()
         allowed, throttled = self._quota.measure(span_s)
-        processors_s = span_s * min(self._processors, allowed)
+        usable = min(_usable_processors(), allowed)  # An import may turn the GIL on at any time.
+        # The processes of a server share these processors, but each can fill at least one.
+        processors_s = span_s * max(usable / self._processes, min(usable, 1.0))
         own = (cpu_s - self._cpu_s) / processors_s
         # Some sandboxes report no processor times of the host at all, not even idle ones.
         free = (idle_s - self._host[0]) / processors_s if all_s > self._host[1] else 1.0
@@ -204,6 +219,17 @@ class LoadSampler:
 def _cpu_seconds() -> float:
     times = os.times()
     return times.user + times.system
+
+
+def _thread_cpu_seconds(threads: Sequence[int]) -> dict[int, float]:
+    """Return the processor times of the threads with these Python ids, by the system's ids."""
+    import psutil
+
+    wanted = {each.native_id for each in threading.enumerate() if each.ident in threads}
+    with contextlib.suppress(psutil.Error):
+        listed = psutil.Process().threads()
+        return {each.id: each.user_time + each.system_time for each in listed if each.id in wanted}
+    return {}
 
 
 def _host_seconds() -> tuple[float, float]:

@@ -10,6 +10,7 @@ from itertools import accumulate
 
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.usage import RECENT_S, RecentCalls
+from libevrpc.net.eventloop import LOOP_THREADS
 from libevrpc.observe.metrics import BUCKETS_S, Histogram
 from libevrpc.server.services.methods import MethodTable
 from libevrpc.server.thread_pool import PoolThread
@@ -43,14 +44,18 @@ class Totals:
         services: those that have had a request.
         faults: see `Usage`.
         inline_s: the time that each loop has spent in slow inline handlers.
+        loop_threads: the Python ids of the threads that run its loops now, asyncio's included.
     """
 
     services: Mapping[str, ServiceTotals] = field(default_factory=dict)
     faults: int = 0
     inline_s: Sequence[float] = ()
+    loop_threads: Sequence[int] = ()
 
 
-def read_totals(pool: Sequence[PoolThread], methods: MethodTable) -> Totals:
+def read_totals(
+    pool: Sequence[PoolThread], methods: MethodTable, asyncio_thread: int | None = None
+) -> Totals:
     """Return the totals of a running server. Thread-safe."""
     services: defaultdict[str, ServiceTotals] = defaultdict(ServiceTotals)
     histories = [thread.calls.history for thread in pool]
@@ -70,7 +75,11 @@ def read_totals(pool: Sequence[PoolThread], methods: MethodTable) -> Totals:
             for bucket, count in enumerate(entry.latency.counts):
                 totals.latency.counts[bucket] += count
     faults = sum(each.faults for each in histories)
-    return Totals(dict(services), faults, [_inline_s(thread) for thread in pool])
+    pollers = [thread.loop.poller for thread in pool]
+    loop_threads = [thread for thread, poller in LOOP_THREADS.copy().items() if poller in pollers]
+    if asyncio_thread is not None:
+        loop_threads.append(asyncio_thread)
+    return Totals(dict(services), faults, [_inline_s(thread) for thread in pool], loop_threads)
 
 
 def _inline_s(thread: PoolThread) -> float:
