@@ -130,18 +130,18 @@ class Names:
     def __init__(self, names_max: int, within_s: float) -> None:
         self._names_max = names_max
         self._within_s = within_s
+        self._lock = threading.Lock()  # for additions to `_lookups`
         self._lookups: dict[str, Lookup] = {}
 
     def addresses(self, host: str) -> tuple[str, ...]:
         """Return the numeric addresses of `host`; none if there is no answer in time."""
         if is_numeric(host):
             return (host,)
-        lookup = self._lookups.get(host)
-        if lookup is None:
-            if len(self._lookups) >= self._names_max:
-                return ()
-            made = Lookup(host, lambda: self._lookups.pop(host, None))
-            lookup = self._lookups.setdefault(host, made)  # another thread may have been faster
-            if lookup is made:
-                made.start()
+        with self._lock:
+            lookup = self._lookups.get(host)
+            if lookup is None:
+                if len(self._lookups) >= self._names_max:
+                    return ()
+                lookup = self._lookups[host] = Lookup(host, lambda: self._lookups.pop(host, None))
+                lookup.start()
         return lookup.wait(self._within_s)

@@ -18,6 +18,7 @@ from center.core.events import (
 )
 from center.core.members import is_other_session
 from center.core.messages import Report
+from libevrpc.native import Lock
 from libevrpc.system import system
 
 __all__ = ["Item", "Mailbox", "StatusRequest"]
@@ -48,14 +49,15 @@ Item = Event | StatusRequest | Send
 class Mailbox:
     """Items for the node's thread. `clear_wakeup`, `take` and `close`: that thread; others: any.
 
-    It needs no lock: each step is one atomic operation of a deque or dict, and the steps are
-    ordered so that no item is overlooked.
+    The node's thread takes no lock: each step is one atomic operation of a deque or dict, and the
+    steps are ordered so that no item is overlooked.
     """
 
     def __init__(self) -> None:
         self._items: deque[Item] = deque()
         self._reports: dict[str, ServerReport] = {}
         self._repeated: dict[str, Report] = {}
+        self._offer_lock = Lock()  # so that two loops cannot both take the last place
         self._woken = False
         self._read_fd = -1
         self._read_fd, self._write_fd = system.open_pipe()
@@ -78,8 +80,12 @@ class Mailbox:
         Only the newest report of a server is kept. A goodbye removes a waiting report of its
         session.
         """
-        if isinstance(item, ServerReport):
-            return self._offer_report(item)
+        with self._offer_lock:
+            if isinstance(item, ServerReport):
+                return self._offer_report(item)
+            return self._offer_other(item)
+
+    def _offer_other(self, item: Item) -> bool:
         if len(self._items) >= WAITING_MAX:
             return False
         if isinstance(item, ServerGoodbye):

@@ -23,7 +23,8 @@ def keep_one_heap() -> None:
     """Have the C library use one heap for all threads, and return large blocks at once.
 
     Five threads handle maps. With a heap for each of them, ten thousand servers take 10 MB more.
-    One heap slows nothing down, since Python's lock lets one thread allocate at a time.
+    One heap slows nothing down, since Python's lock lets one thread allocate at a time. A Python
+    without that lock keeps its objects in heaps of its own (mimalloc).
     """
     if (mallopt := system.find_mallopt()) is not None:
         mallopt(M_ARENA_MAX, 1)

@@ -7,8 +7,6 @@ from collections import defaultdict
 from collections.abc import Iterable
 from functools import cached_property
 
-from google.protobuf.message import DecodeError
-
 from center.core.map_state import MapState
 from center.core.members import SERVERS_MAX
 from center.monitoring.pacing import paced
@@ -17,6 +15,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.cluster.findings import DIGEST_BYTES_MAX
 from libevrpc.cluster.reporting import ReportPolicy
 from libevrpc.cluster.usage import RecentCalls, Usage
+from libevrpc.encoding.protobufs import DECODE_ERRORS
 from libevrpc.gen.center_pb2 import (
     Digest,
     FiguresResponse,
@@ -24,6 +23,7 @@ from libevrpc.gen.center_pb2 import (
     ServiceSums,
     StatusResponse,
 )
+from libevrpc.native import Lock
 
 EXCHANGE_S = 2.0
 """How often a center asks the others for their figures. The leader asks twice as often."""
@@ -54,8 +54,7 @@ class _Fetched:
 
 
 class Figures:
-    """The newest report of each server, without its names. Thread-safe: each step is one operation
-    of a dict.
+    """The newest report of each server, without its names. Thread-safe.
 
     Figures are not part of the map, which would change every second. Nor do they pass the links
     between centers: a center of an earlier version would reject reports with more fields. They
@@ -69,6 +68,7 @@ class Figures:
         self._expiry_s = expiry_s
         self._others_expiry_s = expiry_s + 2 * EXCHANGE_S
         self._own: dict[str, tuple[float, bytes]] = {}  # time, report
+        self._keep_lock = Lock()  # so that two loops cannot both take the last place
         self._of_others: dict[int, _Fetched] = {}  # by center; it is replaced, never changed
         self._own_sums: ServiceSums | None = None
         self._goodbyes: Recent[str] = Recent()
@@ -78,8 +78,6 @@ class Figures:
 
         Reading `address` from the report would make one more copy of it for each server.
         """
-        if address not in self._own and len(self._own) >= SERVERS_MAX:
-            return
         if len(report.service_rates) != 2 * len(report.services):
             report.ClearField("service_rates")
         if len(report.recent_calls) != RECENT_NUMBERS * len(report.services):
@@ -89,7 +87,10 @@ class Figures:
         if len(report.digest) > DIGEST_BYTES_MAX:
             report.ClearField("digest")
         report.DiscardUnknownFields()
-        self._own[address] = monotonic_s(), report.SerializeToString()
+        kept = monotonic_s(), report.SerializeToString()
+        with self._keep_lock:
+            if address in self._own or len(self._own) < SERVERS_MAX:
+                self._own[address] = kept
 
     def remove(self, address: str) -> None:
         """Drop the figures of a server whose connection has closed."""
@@ -200,7 +201,7 @@ def digest_in(report: ReportRequest | None) -> Digest | None:
     """Return the digest of a report; None if it is invalid, or missing as in one of 0.3.0."""
     try:
         digest = Digest.FromString(b"" if report is None else report.digest)
-    except DecodeError:
+    except DECODE_ERRORS:
         return None
     return digest if SPAN_MIN_S <= digest.span_s < math.inf else None
 
@@ -217,7 +218,7 @@ def recent_calls_in(report: ReportRequest | None, services: int) -> list[RecentC
 def _decoded(encoded: bytes) -> ReportRequest | None:
     try:
         return ReportRequest.FromString(encoded)
-    except DecodeError:
+    except DECODE_ERRORS:
         return None
 
 

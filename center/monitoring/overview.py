@@ -205,8 +205,6 @@ class Overview:
 
     def answer_trouble(self, request: object, controller: ServerController) -> None:
         """Handle `Trouble`, on another thread."""
-        if self._trouble_answers.waiting >= ANSWERS_WAITING_MAX:
-            raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many requests for the trouble")
 
         def reply() -> None:
             rows = self.survey(self._snapshot().map).trouble()
@@ -214,16 +212,20 @@ class Overview:
             deferred.reply(center_pb2.TroubleResponse(rows=views))
 
         deferred = controller.defer()
-        self._trouble_answers.run(reply)
+        if not self._trouble_answers.run(reply, ANSWERS_WAITING_MAX):
+            raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many requests for the trouble")
 
     # -- for the other centers ------------------------------------------------------------
 
     def answer(self, request: center_pb2.FiguresRequest, controller: ServerController) -> None:
         """Handle `Figures`: send those of this center, on another thread."""
-        if self._answers.waiting >= ANSWERS_WAITING_MAX:
-            raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many requests for the figures")
+
+        def reply() -> None:
+            deferred.reply(self._own_figures(request.departed_within_s))
+
         deferred = controller.defer()
-        self._answers.run(lambda: deferred.reply(self._own_figures(request.departed_within_s)))
+        if not self._answers.run(reply, ANSWERS_WAITING_MAX):
+            raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many requests for the figures")
 
     def _own_figures(self, within_s: float) -> center_pb2.FiguresResponse:
         answer = self.figures.own()

@@ -39,6 +39,10 @@ class ContentType(IntEnum):
     """msgpack, the default for typed services and plain objects."""
 
 
+DECODE_ERRORS = (DecodeError, UnicodeDecodeError)
+"""What `FromString` raises for a damaged message. protobuf in pure Python, which a free-threaded
+interpreter uses, raises the second one for a string that is not UTF-8."""
+
 JSON_FOR_HTTP = -1
 """The content type with which a typed result is encoded as JSON for a caller that is no proxy."""
 

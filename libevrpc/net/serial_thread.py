@@ -33,13 +33,15 @@ class SerialThread:
         """Jobs that have not begun."""
         return len(self._jobs)
 
-    def run(self, job: Callable[[], object]) -> None:
-        """Run `job` soon. An exception of it is logged."""
+    def run(self, job: Callable[[], object], waiting_max: int | None = None) -> bool:
+        """Run `job` soon, or return False if `waiting_max` jobs wait. Its exception is logged."""
         with self._lock:
+            if waiting_max is not None and len(self._jobs) >= waiting_max:
+                return False
             self._jobs.append(job)
             if self._running:
                 self._lock.notify_all()
-                return
+                return True
             self._running = True
         thread = threading.Thread(target=self._work, name=self._name, daemon=True)
         try:
@@ -48,6 +50,7 @@ class SerialThread:
             self._work(lingers=False)
         else:
             self._last_started = thread
+        return True
 
     def is_current(self) -> bool:
         """Return True within a job."""

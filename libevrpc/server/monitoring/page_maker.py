@@ -46,7 +46,5 @@ class PageMaker:
         kept = self._kept.get(key)
         if kept is not None and kept[0] > monotonic_s():
             send(kept[1])
-        elif self._thread.waiting >= WAITING_MAX:
+        elif not self._thread.run(make, WAITING_MAX):
             send(HttpReply.text(503, "too many pages wait\n", ("Retry-After", "1")))
-        else:
-            self._thread.run(make)

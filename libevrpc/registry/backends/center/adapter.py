@@ -114,6 +114,7 @@ class _CenterThread:
         """The same link, for the thread, which may still be at work after `end`."""
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._ending = False
+        self._end_claim = threading.Lock()  # the one thread that takes it closes the link
         self._compared: set[str] = set()
         self._compare_s = 0.0  # when to compare clusters again; 0: there is nothing to wait for
         self._compare_backoff = Backoff(_COMPARE_BACKOFF, random.Random())
@@ -135,9 +136,10 @@ class _CenterThread:
 
     def end(self) -> None:
         """End the thread and its connections. Any thread, any number of times."""
-        link, self._open_link = self._open_link, None
-        if link is None:
+        link = self._open_link
+        if link is None or not self._end_claim.acquire(blocking=False):
             return
+        self._open_link = None
         link.events.put(self._stop)
         if threading.current_thread() is not self._thread:
             self._thread.join(_JOIN_S)
