@@ -15,13 +15,12 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from typing import Any
 
-from google.protobuf.message import DecodeError
-
 from center.serving.served_snapshot import ServedSnapshot
 from center.xds.backlog import Backlog
 from center.xds.catalog import Catalog
 from center.xds.subscription import NoRoomError, Subscription
 from libevrpc.clock import monotonic_s
+from libevrpc.encoding.protobufs import DECODE_ERRORS
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.gen import xds_pb2
 from libevrpc.observe.failures import get_logger
@@ -284,5 +283,5 @@ class Discovery:
 def _parsed(data: bytes) -> xds_pb2.DiscoveryRequest:
     try:
         return xds_pb2.DiscoveryRequest.FromString(data)
-    except DecodeError:
+    except DECODE_ERRORS:
         raise RpcError(StatusCode.INVALID_ARGUMENT, "request is not a DiscoveryRequest") from None

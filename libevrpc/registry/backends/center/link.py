@@ -10,13 +10,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import Any
 
-from google.protobuf.message import DecodeError
-
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.encoding.protobufs import DECODE_ERRORS
 from libevrpc.errors import ConfigError, Errno, StatusCode, status_of
 from libevrpc.gen import center_pb2
 from libevrpc.net.addresses import parse_endpoint
@@ -145,7 +144,7 @@ class CenterLink:
             elif call.reply is not None:
                 try:
                     response = response_class.FromString(call.reply.payload)
-                except DecodeError as exc:
+                except DECODE_ERRORS as exc:
                     error = f"{center}: unreadable answer: {exc}"
             self.events.put(lambda: on_answer(response, error))
 

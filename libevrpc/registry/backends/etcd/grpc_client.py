@@ -14,10 +14,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from google.protobuf import json_format
-from google.protobuf.message import DecodeError
 
 from libevrpc.clock import monotonic_s
-from libevrpc.encoding.protobufs import ContentType
+from libevrpc.encoding.protobufs import DECODE_ERRORS, ContentType
 from libevrpc.errors import StatusCode
 from libevrpc.gen import etcd_pb2
 from libevrpc.net.addresses import Endpoint
@@ -277,7 +276,7 @@ class _GrpcConnection:
         assert self._call is not None
         try:
             message = self._call.method.response.FromString(payload)
-        except DecodeError:
+        except DECODE_ERRORS:
             raise HttpError("answers with a message that is not one of etcd") from None
         return json_format.MessageToDict(message, preserving_proto_field_name=True)
 
