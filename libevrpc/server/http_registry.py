@@ -209,7 +209,8 @@ class HttpRegistry:
             with_records = "application/json" in headers.get("accept", "")
             if not (wait_s and is_known and may_wait):
                 return self._reply(dialect, with_records)
-            waiter = _Waiter(monotonic_s() + wait_s, controller.defer(), dialect, with_records)
+            until_s, version = monotonic_s() + wait_s, self._table.version
+            waiter = _Waiter(until_s, version, controller.defer(), dialect, with_records)
             self._waiters.append(waiter)
         controller.on_cancel(waiter.cancel)
         self._wake.set()
@@ -264,10 +265,10 @@ class HttpRegistry:
             send_in_s = self._sent_s + GATHER_S - now_s if changed else math.inf
             if send_in_s <= 0.0:
                 self._sent_version, self._sent_s = self._table.version, now_s
-            answer_all = ending or send_in_s <= 0.0
             waiting = []
             for waiter in self._waiters:
-                if answer_all or waiter.until_s <= now_s:
+                # A GET may have come after the change, and have that version already.
+                if ending or waiter.version < self._sent_version or waiter.until_s <= now_s:
                     reply = self._reply(waiter.dialect, waiter.with_records)
                     replies.append((waiter.deferred, reply))
                 elif not waiter.cancelled:
@@ -307,6 +308,7 @@ class _Waiter:
     """A GET that waits for a changed list."""
 
     until_s: float
+    version: int
     deferred: Deferred
     dialect: Dialect
     with_records: bool
