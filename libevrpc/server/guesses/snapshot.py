@@ -18,6 +18,8 @@ from types import EllipsisType, NoneType, SimpleNamespace
 from typing import Any
 from uuid import UUID
 
+from google.protobuf.message import Message
+
 _IMMUTABLE = (NoneType, EllipsisType, Enum, PurePath, UUID, type)
 _COLLECTIONS = (list, tuple, set, frozenset, dict, deque)
 _RECORD_MARKS = (
@@ -67,9 +69,12 @@ class Snapshot:
         """Return True if a part was added, removed or replaced. An expired row is no change."""
         if not self._visited:  # the value has no part that can be compared
             return False
-        if self._read_layout() != self._layout:
-            return True
-        if not all(map(is_, self._read_parts(), self._parts)):
+        try:
+            if self._read_layout() != self._layout:
+                return True
+            if not all(map(is_, self._read_parts(), self._parts)):
+                return True
+        except RuntimeError:  # Without the GIL, another thread can resize a part while it is read.
             return True
         return any(
             value is not before.get(name)
@@ -151,7 +156,10 @@ def snapshot_of(value: Any) -> Snapshot:
     kind: Any = type(value)
     if _nature_of(kind) is _Nature.HIDDEN:
         return OPAQUE
-    return Snapshot(value)
+    try:
+        return Snapshot(value)
+    except RuntimeError:  # See `has_changed`.
+        return OPAQUE
 
 
 def _column(group: list[Any], name: str) -> Iterable[Any]:
@@ -170,6 +178,8 @@ def _nature_of(kind: Any) -> _Nature:
     is_value = hasattr(kind, "__len__") or kind.__eq__ is not object.__eq__
     if hasattr(kind, "__next__") or (hasattr(kind, "__iter__") and not is_value):
         return _Nature.ITERATOR
+    if issubclass(kind, Message):  # In pure Python, its attributes include caches.
+        return _Nature.HIDDEN
     is_native = any(inspect.isbuiltin(vars(each).get("__new__")) for each in kind.__mro__[:-1])
     if not is_native and (kind.__dictoffset__ or _slots_of(kind)):
         return _Nature.ATTRIBUTES
