@@ -39,7 +39,12 @@ class Garbage:
         """Count our objects in the cycles since `begin`, by their class."""
         gc.set_debug(gc.DEBUG_SAVEALL)
         gc.collect()
-        kinds = map(type, gc.garbage)
+        # Without the GIL, an object that another thread has dropped waits for its maker to wake,
+        # or for a collection. Only the objects in cycles are found a second time.
+        gc.garbage.clear()
+        gc.collect()
+        # Some classes that protobuf makes in pure Python have no module.
+        kinds = (each for each in map(type, gc.garbage) if each.__module__)
         return Counter(each for each in kinds if each.__module__.startswith(("libevrpc", "center")))
 
 
