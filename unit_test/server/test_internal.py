@@ -21,7 +21,12 @@ def test_only_short_and_plain_requests_are_taken(fields):
 
 
 def test_a_command_needs_an_admin_and_a_place_in_the_queue(monkeypatch):
-    thread = SimpleNamespace(waiting=63, run=lambda job: job())
+    def run(job, waiting_max):
+        if has_place := thread.waiting < waiting_max:
+            job()
+        return has_place
+
+    thread = SimpleNamespace(waiting=63, run=run)
     monkeypatch.setattr(internal, "SerialThread", lambda name: thread)
     entries = internal.internal_entries(dict, str, lambda request, who: who, ["root ops"])
     [steer] = [each.handler for each in entries if each.method == "Steer"]

@@ -102,9 +102,11 @@ def internal_entries(
     commands = SerialThread("libevrpc-commands")
 
     def later(answer: Callable[[], object]) -> BlockingAnswer:
-        if commands.waiting >= _COMMANDS_WAITING_MAX:
-            raise RpcError.from_errno(Errno.LIMIT, "too many commands wait")
-        return lambda send: commands.run(lambda: send(answer()))
+        def start(send: Callable[[object], None]) -> None:
+            if not commands.run(lambda: send(answer()), _COMMANDS_WAITING_MAX):
+                raise RpcError.from_errno(Errno.LIMIT, "too many commands wait")
+
+        return start
 
     def describe(
         request: internal_pb2.DescribeRequest, peer: Peer
