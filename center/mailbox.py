@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,7 +19,6 @@ from center.core.events import (
 )
 from center.core.members import is_other_session
 from center.core.messages import Report
-from libevrpc.native import Lock
 from libevrpc.system import system
 
 __all__ = ["Item", "Mailbox", "StatusRequest"]
@@ -57,7 +57,7 @@ class Mailbox:
         self._items: deque[Item] = deque()
         self._reports: dict[str, ServerReport] = {}
         self._repeated: dict[str, Report] = {}
-        self._offer_lock = Lock()  # so that two loops cannot both take the last place
+        self._offer_lock = threading.Lock()  # so that two loops cannot both take the last place
         self._woken = False
         self._read_fd = -1
         self._read_fd, self._write_fd = system.open_pipe()

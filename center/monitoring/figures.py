@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections import defaultdict
 from collections.abc import Iterable
 from functools import cached_property
@@ -23,7 +24,6 @@ from libevrpc.gen.center_pb2 import (
     ServiceSums,
     StatusResponse,
 )
-from libevrpc.native import Lock
 
 EXCHANGE_S = 2.0
 """How often a center asks the others for their figures. The leader asks twice as often."""
@@ -68,7 +68,7 @@ class Figures:
         self._expiry_s = expiry_s
         self._others_expiry_s = expiry_s + 2 * EXCHANGE_S
         self._own: dict[str, tuple[float, bytes]] = {}  # time, report
-        self._keep_lock = Lock()  # so that two loops cannot both take the last place
+        self._keep_lock = threading.Lock()  # so that two loops cannot both take the last place
         self._of_others: dict[int, _Fetched] = {}  # by center; it is replaced, never changed
         self._own_sums: ServiceSums | None = None
         self._goodbyes: Recent[str] = Recent()

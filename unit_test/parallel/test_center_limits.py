@@ -129,7 +129,7 @@ def test_one_thread_closes_the_link_to_centers():
 
     ending = Ending("ending", ClientSettings())
     events = SimpleNamespace(put=bool)
-    ending._open_link = SimpleNamespace(events=events, close=lambda: closes.append(1))
-    ending._thread.start()
+    ending._open_link = SimpleNamespace(events=events, close=lambda: closes.append(1))  # noqa: SLF001
+    ending._thread.start()  # noqa: SLF001
     on_two_threads(lambda _: ending.end())
     assert closes == [1]

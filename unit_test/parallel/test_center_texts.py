@@ -45,7 +45,7 @@ def test_a_center_refuses_the_xds_request():
 def test_the_answer_of_etcd_is_an_error():
     method = SimpleNamespace(response=center_pb2.ReportRequest)
     with pytest.raises(HttpError, match="not one of etcd"):
-        _GrpcConnection._decoded(SimpleNamespace(_call=SimpleNamespace(method=method)), REPORT)
+        _GrpcConnection._decoded(SimpleNamespace(_call=SimpleNamespace(method=method)), REPORT)  # noqa: SLF001
 
 
 @pytest.mark.live

@@ -47,7 +47,7 @@ def recognise_stop_hook(owner, start_hook):
 @pytest.mark.parametrize("read", [inherit, begin_sharing, end_sharing, recognise_stop_hook])
 def test_the_context_is_not_read_beside_a_running_hook(read):
     owner = HookOwner("key", [], [])
-    context = owner._context = WatchedContext()
+    context = owner._context = WatchedContext()  # noqa: SLF001
     began, was_read = threading.Event(), threading.Event()
 
     def hook():

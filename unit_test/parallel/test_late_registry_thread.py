@@ -22,11 +22,11 @@ def test_a_get_that_has_the_newest_list_waits_for_the_next_change(monkeypatch):
         on_cancel=bool,
     )
     with HttpRegistry(RpcServer("127.0.0.1:0", wires="http")) as registry:
-        registry._heartbeat("127.0.0.1:1", request({}))
-        headers = {VERSION_HEADER.lower(): registry._version(), WAIT_HEADER.lower(): "30"}
-        assert registry._list(next(iter(DIALECTS.values())), request(headers), controller) is None
-        registry._work()
+        registry._heartbeat("127.0.0.1:1", request({}))  # noqa: SLF001
+        headers = {VERSION_HEADER.lower(): registry._version(), WAIT_HEADER.lower(): "30"}  # noqa: SLF001
+        assert registry._list(next(iter(DIALECTS.values())), request(headers), controller) is None  # noqa: SLF001
+        registry._work()  # noqa: SLF001
         assert replies == []
-        registry._heartbeat("127.0.0.1:2", request({}))
-        registry._work()
-        assert [dict(each.headers)[VERSION_HEADER] for each in replies] == [registry._version()]
+        registry._heartbeat("127.0.0.1:2", request({}))  # noqa: SLF001
+        registry._work()  # noqa: SLF001
+        assert [dict(each.headers)[VERSION_HEADER] for each in replies] == [registry._version()]  # noqa: SLF001

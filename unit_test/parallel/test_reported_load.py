@@ -84,8 +84,8 @@ def test_the_times_of_all_loops_are_read_and_that_of_asyncio_too():
     server.add_object(Computing())
     with server, RpcClient(server.address) as client:
         asyncio_thread = client.call("Computing.compute")
-        totals = parts_of(server).lifecycle._read_totals()
-        times_s = statistics._thread_cpu_seconds(totals.loop_threads)
+        totals = parts_of(server).lifecycle._read_totals()  # noqa: SLF001
+        times_s = statistics._thread_cpu_seconds(totals.loop_threads)  # noqa: SLF001
         names = {each.name for each in threading.enumerate() if each.native_id in times_s}
     assert names == {"libevrpc-loop-0", "libevrpc-asyncio"}
     assert times_s[asyncio_thread] > 0.0
