@@ -11,6 +11,8 @@ JOBS   ?= 4
 # Further interpreters for `make test-all` and `make dist`; empty: one of each other supported version.
 PYTHONS ?=
 OTHER_PYTHONS = $(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py))
+# The free-threaded interpreter of `make test-threads`, by its version or its program.
+FREE_PYTHON ?= 3.14t
 
 EXTRAS       = cli,crc,http,keygen,metrics,otel,snappy,sql,zk
 TEST_EXTRAS  = dev,$(EXTRAS)
@@ -39,7 +41,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-full test-plane test-faults test-dist test-all test-old test-pydantic test-released test-windows check fmt \
+.PHONY: help demo test test-full test-plane test-threads test-faults test-dist test-all test-old test-pydantic test-released test-windows check fmt \
 	docs dist ladder network inference bench sim services install clean python
 
 help:
@@ -47,6 +49,7 @@ help:
 	@echo 'make test         run the tests, except those marked slow; COVERAGE=1 runs both kinds, with the coverage gates'
 	@echo 'make test-full    run the slow tests too, most of which start whole clusters, and the sample with a model'
 	@echo 'make test-plane   test the data plane in C, also with sanitizers'
+	@echo 'make test-threads test on free-threaded Python: the contract suite, the races, and threads on several cores'
 	@echo 'make test-faults  test centers that are cut off, frozen and flooded (as root)'
 	@echo 'make test-dist    install the wheel, the sdist and the last commit, and run the tutorial with each'
 	@echo 'make test-all     run the tests without sockets on each other supported Python (or PYTHONS=...)'
@@ -133,6 +136,9 @@ test test-full: $(VENV)/.collected
 test-plane: $(STAMP)
 	@tools/checks/test_plane.sh $(ARGS)
 
+test-threads: $(STAMP)
+	@tools/checks/test_threads.sh '$(FREE_PYTHON)' $(ARGS)
+
 # Not in parallel: they have time limits, so they must not compete with each other for the cores.
 test-faults: $(STAMP)
 	@$(BIN)/python -m pytest unit_test/faults $(ARGS)
@@ -187,7 +193,7 @@ docs: $(VENV)/.for-docs
 	@echo 'open site/index.html'
 
 dist: $(VENV)/.for-dist
-	@tools/generate/packages.sh $(BIN) $(OTHER_PYTHONS)
+	@tools/generate/packages.sh $(BIN) $(OTHER_PYTHONS) $$($(BIN)/python tools/checks/find_pythons.py 3.14t 3.15t)
 
 .venv-bench/.installed: $(BUILD) | python
 	@$(call install,.venv-bench,$(BENCH_EXTRAS))

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Protocol
 
-from libevrpc import __version__, native
 from libevrpc.cli.arguments import EARLY_LOGGERS, Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
+from libevrpc.cli.version import PrintVersion
 from libevrpc.config.rules import KEEP_FREED_BYTES
 from libevrpc.errors import ConfigError, EvrpcError
 from libevrpc.net.allocator import owning_process
@@ -67,8 +67,10 @@ def parser(first_word: str = "") -> Parser:
         " 130 interrupted",
     )
     made.formatter_class = argparse.RawDescriptionHelpFormatter  # keeps these two lines
-    version = f"libevrpc {__version__}\ndata plane: {native.DESCRIPTION}"
-    made.add_argument("--version", action="version", version=version)
+    about_version = "show program's version number and exit"
+    made.add_argument(
+        "--version", action=PrintVersion, nargs=0, default=argparse.SUPPRESS, help=about_version
+    )
     commands = made.add_subparsers(dest="command", metavar="COMMAND", required=True)
     for name, (place, about) in COMMANDS.items():
         if first_word in COMMANDS and first_word != name:

@@ -20,7 +20,15 @@ from typing import Any, TypeVar, cast
 from libevrpc.gil import IS_FREE_THREADED
 from libevrpc.system import system
 
-__all__ = ["DESCRIPTION", "IN_USE", "IS_WHOLE", "Lock", "accelerated", "replace_time", "replaceable"]
+__all__ = [
+    "DESCRIPTION",
+    "IN_USE",
+    "IS_WHOLE",
+    "Lock",
+    "accelerated",
+    "replace_time",
+    "replaceable",
+]
 
 _Class = TypeVar("_Class", bound=type)
 _Function = TypeVar("_Function", bound=Callable[..., Any])

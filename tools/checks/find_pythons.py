@@ -1,6 +1,7 @@
 """Print one interpreter for each other supported version of Python, oldest first.
 
-Arguments such as 3.11 select versions.
+Arguments such as 3.11 select versions. A free-threaded one is printed only if it is selected, as by
+3.14t.
 """
 
 from __future__ import annotations
@@ -10,13 +11,14 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 
 OLDEST = (3, 11)
 NEWEST = (3, 15)
 INSTALLED = Path(__file__).resolve().parents[2] / ".services"
 """Where `make services` puts the versions that Debian lacks."""
-PROBE = "import ensurepip, sys, venv; print(*sys.version_info[:2])"
+PROBE = "import ensurepip, sys, venv; print(*sys.version_info[:2], int('t' in sys.abiflags))"
 
 
 def candidates() -> Iterator[str]:
@@ -24,8 +26,8 @@ def candidates() -> Iterator[str]:
     if own := shutil.which("python3", path="/usr/bin"):  # Many users have just this one.
         yield own
     yield from map(str, sorted(INSTALLED.glob("python*/bin/python3")))
-    for minor in range(OLDEST[1], NEWEST[1] + 1):
-        found = shutil.which(f"python3.{minor}")
+    for minor, suffix in product(range(OLDEST[1], NEWEST[1] + 1), ("", "t")):
+        found = shutil.which(f"python3.{minor}{suffix}")
         if found:
             yield found
     pyenv = shutil.which("pyenv")
@@ -35,29 +37,34 @@ def candidates() -> Iterator[str]:
         yield from sorted(str(path) for path in versions.glob("3.*/bin/python"))
 
 
-def version_of(program: str) -> tuple[int, ...] | None:
-    """Return (major, minor) of an interpreter; None if it does not run (a dead shim), or no
+def name_of(major: int, minor: int, is_free_threaded: int) -> str:
+    """Return a version as the arguments have it."""
+    return f"{major}.{minor}{'t' * is_free_threaded}"
+
+
+def version_of(program: str) -> str | None:
+    """Return the version of an interpreter; None if it does not run (a dead shim), or no
     environment can be made of it (a distribution keeps that in another package)."""
     answer = subprocess.run([program, "-c", PROBE], capture_output=True, text=True, check=False)
     if answer.returncode != 0:
         return None
-    return tuple(int(number) for number in answer.stdout.split())
+    return name_of(*map(int, answer.stdout.split()))
 
 
 def main() -> None:
-    by_version: dict[tuple[int, ...], str] = {}
+    wanted = set(sys.argv[1:]) or {f"3.{minor}" for minor in range(OLDEST[1], NEWEST[1] + 1)}
+    wanted.discard(name_of(*sys.version_info[:2], "t" in sys.abiflags))
+    by_version: dict[str, str] = {}
     for program in candidates():
-        if len(by_version) > NEWEST[1] - OLDEST[1]:  # every version is found
+        if len(by_version) == len(wanted):
             break
         version = version_of(program)
         if version is None:
             print(f"left out: {program} does not run, or makes no venv", file=sys.stderr)
-        elif OLDEST <= version <= NEWEST:
+        elif version in wanted:
             by_version.setdefault(version, program)
-    by_version.pop(sys.version_info[:2], None)
-    for version, program in sorted(by_version.items()):
-        if not sys.argv[1:] or ".".join(map(str, version)) in sys.argv[1:]:
-            print(program)
+    for _, program in sorted(by_version.items()):
+        print(program)
 
 
 if __name__ == "__main__":

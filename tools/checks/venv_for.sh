@@ -2,19 +2,22 @@
 # Build a venv with libevrpc and what its tests need for one interpreter, and print its python.
 # RELEASES=oldest: with the oldest releases of all requirements that setup.cfg allows.
 # Usage: tools/checks/venv_for.sh PYTHON
-# PYTHON may be a version, such as 3.12. Then .venv stands in if no other interpreter has that version.
+# PYTHON may be a version, such as 3.12 or 3.14t. Then .venv stands in if no other interpreter has that
+# version, except for a free-threaded one.
 set -euo pipefail
 python=$1
 if [[ $python = 3.* ]]; then
   python=$(.venv/bin/python tools/checks/find_pythons.py "$1")
   if [ -z "$python" ]; then
-    [ -z "${RELEASES-}" ] || { echo "no other Python $1 was found: name its program" >&2; exit 1; }
+    [[ -z ${RELEASES-} && $1 != *t ]] || { echo "no other Python $1 was found: name its program" >&2; exit 1; }
     echo "no other Python $1 was found, so its tests run in .venv" >&2
     echo "$PWD/.venv/bin/python"
     exit
   fi
 fi
-version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
+version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2] + "t" * ("t" in sys.abiflags))')
+extras=dev,cli,crc,http,metrics,otel,snappy,sql,zk
+[[ $version != *t ]] || extras=threads,cli,http,metrics,snappy
 releases=${RELEASES:-newest}
 venv=.venv-$version-$releases
 [ -x "$venv/bin/python" ] || "$python" -m venv --without-pip "$venv"
@@ -27,7 +30,7 @@ if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.* pyproject.toml libevrpc/n
   # If the newest grpcio has no wheel for this Python, an older one must do: a build takes too long.
   .venv/bin/uv pip install --quiet --python "$venv" --constraint "$venv/constraints.txt" \
     --only-binary grpcio --only-binary grpcio-tools \
-    --editable '.[dev,cli,crc,http,metrics,otel,snappy,sql,zk]' >&2
+    --editable ".[$extras]" >&2
   touch "$venv/.installed"
 fi
 echo "$PWD/$venv/bin/python"

@@ -32,7 +32,8 @@ build_wheel() {
     --wheel-dir "$work/wheel/repaired" "$work"/wheel/*.whl
   # Load the extension of the finished wheel, which needs no dependency.
   quietly pip_in_venv install --no-deps --no-compile "$work"/wheel/repaired/*.whl
-  quietly "$work/venv/bin/python" -I -c 'import libevrpc.native._native'
+  # A free-threaded Python warns if the extension turns its GIL on.
+  quietly "$work/venv/bin/python" -I -W error -c 'import libevrpc.native._native'
   mv "$work"/wheel/repaired/*.whl "$dist"
 }
 

@@ -72,7 +72,9 @@ install_kubernetes() {
 install_python() {
   local prefix=$services/python$1  # tools/checks/find_pythons.py looks here
   if [ -x "$prefix/bin/python3" ] || [ -x "/usr/bin/python$1" ]; then return; fi
-  from_conda_forge "$prefix" "python=$1" ||
+  local package=python=$1
+  [[ $1 != *t ]] || package=python-freethreading=${1%t}
+  from_conda_forge "$prefix" "$package" ||
     echo "make services: Python $1 needs micromamba and conda-forge; tests will look for it in PATH" >&2
 }
 
@@ -96,7 +98,7 @@ for package in "${packages[@]}"; do
 done
 if [ "${1-}" = --missing ]; then echo "${missing[@]}"; exit; fi
 # These installs run beside apt, which uses only one core and none of their files.
-{ install_consul; install_kubernetes; for version in 3.{11..15}; do install_python "$version"; done; } &
+{ install_consul; install_kubernetes; for version in 3.{11..15} 3.14t; do install_python "$version"; done; } &
 trap wait EXIT
 if [ ${#missing[@]} = 0 ]; then install_xds; echo "installed already: ${packages[*]}"; exit; fi
 command -v apt-get >/dev/null || fail "no apt-get here: install these yourself: ${missing[*]}"

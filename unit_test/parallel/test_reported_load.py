@@ -24,7 +24,7 @@ def host(monkeypatch):
     monkeypatch.setattr(statistics, "monotonic_s", lambda: made.now_s)
     monkeypatch.setattr(statistics, "_cpu_seconds", lambda: made.cpu_s)
     monkeypatch.setattr(statistics, "_host_seconds", lambda: (made.idle_s, CORES * made.now_s))
-    monkeypatch.setattr(statistics, "_usable_processors", lambda: made.usable)
+    monkeypatch.setattr(statistics.gil, "usable_cores", lambda: made.usable)
 
     def second(own, others=0.0):
         made.now_s += 1.0

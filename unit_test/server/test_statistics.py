@@ -91,7 +91,7 @@ def machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Machine:
     monkeypatch.setattr(statistics, "monotonic_s", lambda: made.now_s)
     monkeypatch.setattr(statistics, "_cpu_seconds", lambda: made.cpu_s)
     monkeypatch.setattr(statistics, "_host_seconds", lambda: (made.idle_s, made.all_s))
-    monkeypatch.setattr(statistics, "_usable_processors", lambda: 1)
+    monkeypatch.setattr(statistics.gil, "usable_cores", lambda: 1)
     return made
 
 

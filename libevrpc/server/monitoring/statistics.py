@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
@@ -20,6 +19,7 @@ from itertools import zip_longest
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from libevrpc import gil
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.usage import Usage, UsageMeter
 from libevrpc.registry.base import LoadSample
@@ -193,7 +193,7 @@ class LoadSampler:
         A loop can use only one processor, so it may be saturated in a process that has idle ones.
         """
         before = self._loop_cpu_s
-        now = _thread_cpu_seconds(totals.loop_threads) if _usable_processors() > 1 else {}
+        now = _thread_cpu_seconds(totals.loop_threads) if gil.usable_cores() > 1 else {}
         self._loop_cpu_s = now
         return max((now[each] - before[each] for each in now if each in before), default=0.0)
 
@@ -205,7 +205,7 @@ class LoadSampler:
         """
         cpu_s, (idle_s, all_s) = _cpu_seconds(), _host_seconds()
         allowed, throttled = self._quota.measure(span_s)
-        usable = min(_usable_processors(), allowed)  # An import may turn the GIL on at any time.
+        usable = min(gil.usable_cores(), allowed)  # An import may turn the GIL on at any time.
         # The processes of a server share these processors, but each can fill at least one.
         processors_s = span_s * max(usable / self._processes, min(usable, 1.0))
         own = (cpu_s - self._cpu_s) / processors_s
@@ -238,13 +238,6 @@ def _host_seconds() -> tuple[float, float]:
 
     times = psutil.cpu_times()
     return times.idle + getattr(times, "iowait", 0.0), sum(times)
-
-
-def _usable_processors() -> int:
-    """Return how many processors this process can keep busy: one under the GIL."""
-    if getattr(sys, "_is_gil_enabled", lambda: True)():
-        return 1
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 @dataclass
