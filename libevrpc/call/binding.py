@@ -306,7 +306,7 @@ class Binding(Generic[AnyEngine]):
             return transport.send(frame, sender, SPARE_BYTES + self._excess_bytes)
         sent = transport.send(frame, sender, sys.maxsize)
         if type(frame) is Pieces:  # only long frames are not joined
-            self._long_end = transport.bytes_out + transport.unsent_bytes
+            self._long_end = transport.accepted_bytes()
         excess_bytes = transport.unsent_bytes - transport.unsent_bytes_max
         self._excess_bytes = excess_bytes if excess_bytes > 0 else 0
         return sent

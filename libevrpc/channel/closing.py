@@ -43,13 +43,13 @@ def deliver(binding: Binding[ClientEngine], waited_s: float = 0.0) -> bool:
     transport = binding.transport
     engine = binding.engine
     stall_s = min(STALL_S, max(_PROGRESS_S, STALL_S - waited_s))
-    end = transport.bytes_out + transport.unsent_bytes  # other threads may go on sending
+    end = transport.accepted_bytes()  # other threads may go on sending
 
     def missing() -> tuple[int, int]:
         nonlocal end
         if raw_bytes := engine.unsent_raw_bytes:  # the transport gets these later
-            end = transport.bytes_out + transport.unsent_bytes + raw_bytes
-        end = min(end, transport.bytes_out + transport.unsent_bytes + raw_bytes)
+            end = transport.accepted_bytes() + raw_bytes
+        end = min(end, transport.accepted_bytes() + raw_bytes)
         return max(0, end - transport.acknowledged_bytes()), binding.act(engine.unconfirmed_bytes)
 
     def has_changed() -> bool:

@@ -180,7 +180,7 @@ class Heartbeats:
         transport = self.transport
         if transport is not None and self._reader.last_read_s >= self._pinged_s:
             self._pinged_s = monotonic_s()
-            self._ping_offset = transport.bytes_out + transport.unsent_bytes
+            self._ping_offset = transport.accepted_bytes()
             self._acknowledged_bytes = transport.acknowledged_bytes()
         return self._connection.ping()
 

@@ -77,7 +77,7 @@ class _LongBuffer:
         self._position = 0
         self._start = bytearray()  # what has arrived before `_whole` is allocated
         self._whole: bytearray | BytesIO | None = None
-        self._view = _NO_VIEW
+        self._view = memoryview(b"")  # without the GIL, two threads must not slice one view
 
     def write(self, data: bytes | memoryview, /) -> int:
         position = self._position
@@ -119,6 +119,3 @@ class _LongBuffer:
         if isinstance(self._whole, BytesIO):
             return self._whole.getvalue()
         return cast(bytes, self._whole)  # the readers of msgpack take a bytearray too
-
-
-_NO_VIEW: Final = memoryview(bytearray())

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
+from typing import Any, cast
+
+from libevrpc.gil import IS_FREE_THREADED
 
 LONG_BYTES = 64 * 1024
 """From this length on, copying a message costs more than handling its parts one by one."""
@@ -37,8 +40,42 @@ Frame = bytes | Pieces
 """What a transport sends."""
 
 
-def is_borrowed(part: Part) -> bool:
+class _Span:
+    """A range of some bytes, which takes the place of a `memoryview` without the GIL. Immutable.
+
+    A view and all its slices share a counter that CPython changes without a lock (`exports` of the
+    managed buffer in Objects/memoryobject.c). If one thread makes a slice while another frees one,
+    all of them may be released. So each use of a span gets a view with a counter of its own.
+    """
+
+    __slots__ = ("indexes", "whole")
+
+    def __init__(self, whole: Any, indexes: range) -> None:
+        self.whole = whole
+        self.indexes = indexes
+
+    def __len__(self) -> int:
+        return len(self.indexes)
+
+    def __buffer__(self, flags: int, /) -> memoryview:
+        view: memoryview = self.whole.__buffer__(flags)  # `memoryview(view)` would be a slice
+        return view[self.indexes.start : self.indexes.stop]
+
+
+def slice_of(part: Part, start: int, stop: int | None = None) -> Part:
+    """Return a slice without a copy. Any thread may send it, and pass it to this function again."""
+    if not IS_FREE_THREADED:
+        return memoryview(part)[start:stop]
+    span: object = part
+    if not isinstance(span, _Span):
+        span = _Span(part, range(len(part)))
+    return cast(Part, _Span(span.whole, span.indexes[start:stop]))
+
+
+def is_borrowed(part: Part | _Span) -> bool:
     """Return True for a part whose memory the program may change after its call."""
+    if isinstance(part, _Span):
+        return is_borrowed(part.whole)
     return not (isinstance(part, bytes) or isinstance(part.obj, bytes))
 
 
@@ -54,8 +91,7 @@ def move_parts(source: deque[Part], size: int, target: list[Part]) -> None:
     while size:
         part = source.popleft()
         if len(part) > size:
-            view = memoryview(part)
-            part = view[:size]
-            source.appendleft(view[size:])
+            source.appendleft(slice_of(part, size))
+            part = slice_of(part, 0, size)
         target.append(part)
         size -= len(part)

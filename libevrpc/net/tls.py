@@ -26,6 +26,7 @@ from libevrpc.net.addresses import Endpoint
 from libevrpc.net.certificates import Chain, chain_of_context, chain_of_file
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.expiry import ExpiryWatch, expiry_metrics, warn_of_expiry
+from libevrpc.net.pieces import slice_of
 from libevrpc.net.switch_interval import Batch, run_batch
 from libevrpc.observe.metrics import Metric
 from libevrpc.observe.oneline import one_line
@@ -220,7 +221,7 @@ class TlsSocket(socket.socket):
         while taken < len(data):
             if batch is not None:
                 batch.step()
-            chunk = memoryview(data)[taken : taken + CHUNK_BYTES]
+            chunk = slice_of(data, taken, taken + CHUNK_BYTES)
             taken += len(chunk)
             if not self._flush(chunk):
                 self.owed = 1
@@ -249,13 +250,13 @@ class TlsSocket(socket.socket):
         """Encrypt `plain` and send all records; return False if some wait. Under `order_lock`."""
         with self.tls_lock:
             while plain and (written := self.tls.write(plain)) < len(plain):
-                plain = memoryview(plain)[written:]
+                plain = slice_of(plain, written)
             records: bytes | memoryview = self.outgoing.read()
         if self.records:
             records = b"".join((self.records, records)) if records else self.records
         try:
             while records and (sent := super().send(records)) < len(records):
-                records = memoryview(records)[sent:]
+                records = slice_of(records, sent)
         except BlockingIOError:
             self.records = records
             return False

@@ -19,7 +19,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.allocator import keep_freed_memory
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.net.pieces import LONG_BYTES, PARTS_MAX, Frame, Part, is_borrowed
+from libevrpc.net.pieces import LONG_BYTES, PARTS_MAX, Frame, Part, is_borrowed, slice_of
 from libevrpc.net.timers import Timer
 from libevrpc.system import system
 from libevrpc.system.base import Keepalive
@@ -342,6 +342,11 @@ class Transport(TransportCore):
         """
         return offset < self.bytes_out
 
+    def accepted_bytes(self) -> int:
+        """Return the offset of the next byte that `send` accepts. Any thread."""
+        with self.send_lock:  # a send moves bytes from one of these counts to the other
+            return self.bytes_out + self.unsent_bytes
+
     def acknowledged_bytes(self) -> int:
         """Return how many of `bytes_out` the peer's machine has received. Any thread.
 
@@ -473,6 +478,10 @@ class Transport(TransportCore):
                 data = self._receive_into(place)
         except OSError as exc:
             return self.on_read_error(exc)
+        if place is not None:
+            # Without the GIL, the thread that has made the view would release it, perhaps while
+            # this one slices the same memory; see `slice_of`.
+            place.release()
         self._place = None
         self.missing_bytes = 0
         if len(data) > READ_CHUNK_BYTES_MAX:
@@ -544,7 +553,7 @@ class Transport(TransportCore):
                     self._progress_s = self.loop.now_s
                     self.unsent_bytes -= sent
                 if sent < len(piece):
-                    self._unsent.appendleft(memoryview(piece)[sent:])
+                    self._unsent.appendleft(slice_of(piece, sent))
                     break
             if self._send_waiters:
                 self._post_send_waiters()
@@ -572,7 +581,7 @@ class Transport(TransportCore):
         """Queue what the kernel has not taken; return False if it broke. Under the send lock."""
         if error is not None and not self._survives(error):
             return False
-        self._queue(memoryview(data)[sent:])
+        self._queue(slice_of(data, sent))
         return True
 
     def _send_parts(self, parts: tuple[Part, ...]) -> bool:
@@ -586,7 +595,7 @@ class Transport(TransportCore):
         self.bytes_out += sent
         for part in parts:
             if sent < len(part):
-                self._queue(memoryview(part)[sent:] if sent else part)
+                self._queue(slice_of(part, sent) if sent else part)
             sent = max(0, sent - len(part))
         return True
 

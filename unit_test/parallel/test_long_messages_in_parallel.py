@@ -1,0 +1,68 @@
+"""No two threads change the counter that the slices of one `memoryview` share; see `slice_of`."""
+
+import socket
+import sys
+import threading
+from collections import deque
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from libevrpc.encoding.buffers import SHARED_BYTES_MIN, new_buffer, place_in
+from libevrpc.net import pieces
+from libevrpc.net.pieces import Pieces, is_borrowed, move_parts, slice_of
+from libevrpc.net.transport import Transport
+from unit_test.support.rpc import WAIT_S
+
+THREADS = 4
+STEPS = 25_000
+
+
+def on_threads(step):
+    """Run a step `STEPS` times on each thread, and return its distinct results."""
+    barrier = threading.Barrier(THREADS)
+
+    def work(_):
+        barrier.wait(WAIT_S)
+        return {step() for _ in range(STEPS)}
+
+    with ThreadPoolExecutor(THREADS) as pool:
+        return set().union(*pool.map(work, range(THREADS)))
+
+
+def test_threads_cut_the_parts_of_one_message():
+    def first_bytes():
+        taken = []
+        move_parts(deque(rest), 2, taken)
+        return b"".join(taken)
+
+    rest = deque([memoryview(b"abcdef")])
+    move_parts(rest, 1, [])
+    assert on_threads(first_bytes) == {b"bc"}
+
+
+def test_threads_begin_long_messages_on_different_connections():
+    assert on_threads(lambda: place_in(new_buffer(2 * SHARED_BYTES_MIN, False), 1)) == {None}
+
+
+def test_the_thread_that_reads_into_a_place_releases_it():
+    near, far = socket.socketpair()
+    with near, far:
+        transport = Transport(near, None, peer="peer", unsent_bytes_max=9, unsent_pause_bytes=9)
+        transport.expect(4, 0, place := memoryview(bytearray(4)))
+        far.send(b"ab")
+        assert transport.receive() == b"ab"
+        with pytest.raises(ValueError, match="released"):
+            len(place)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="a class cannot be a buffer")
+@pytest.mark.parametrize("is_free_threaded", [False, True])
+@pytest.mark.parametrize("whole", [b"abcdef", memoryview(b"abcdef"), bytearray(b"abcdef")])
+def test_slices_of_slices_keep_their_bytes_and_their_owner(monkeypatch, is_free_threaded, whole):
+    monkeypatch.setattr(pieces, "IS_FREE_THREADED", is_free_threaded)
+    is_mutable = isinstance(whole, bytearray)
+    middle = slice_of(memoryview(whole) if is_mutable else whole, 1, 5)
+    message = Pieces(slice_of(middle, 2), slice_of(middle, 1, 99), slice_of(middle, 4))
+    assert (bytes(message), len(message)) == (b"decde", 5)
+    assert {is_borrowed(each) for each in message.parts} == {is_mutable}
