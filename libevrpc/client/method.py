@@ -12,7 +12,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from google.protobuf.descriptor import MethodDescriptor
-from google.protobuf.message import DecodeError, EncodeError
+from google.protobuf.message import EncodeError
 
 from libevrpc.call.service import declarations_of
 from libevrpc.channel.connection import Connection
@@ -21,7 +21,13 @@ from libevrpc.client.status_retries import StatusRetries
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import DEFAULT_EDITION
 from libevrpc.config.settings import ClientSettings
-from libevrpc.encoding.protobufs import ContentType, message_class, parse_text, parser_of
+from libevrpc.encoding.protobufs import (
+    DECODE_ERRORS,
+    ContentType,
+    message_class,
+    parse_text,
+    parser_of,
+)
 from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
 from libevrpc.net.addresses import Endpoint, format_address
 from libevrpc.protocols.engine import ClientEngine, Features, RequestEncoder, RequestExtras
@@ -139,7 +145,7 @@ def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
     def parse(body: bytes) -> Any:
         try:
             return from_string(body)
-        except DecodeError as exc:
+        except DECODE_ERRORS as exc:
             text = f"reply is not {with_article(name)}: {exc}"
             raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
 

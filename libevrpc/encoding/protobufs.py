@@ -39,6 +39,10 @@ class ContentType(IntEnum):
     """msgpack, the default for typed services and plain objects."""
 
 
+DECODE_ERRORS = (DecodeError, UnicodeDecodeError)
+"""What `FromString` raises for a damaged message. protobuf in pure Python, which a free-threaded
+interpreter uses, raises the second one for a string that is not UTF-8."""
+
 JSON_FOR_HTTP = -1
 """The content type with which a typed result is encoded as JSON for a caller that is no proxy."""
 
@@ -79,7 +83,7 @@ def message_class(descriptor: Descriptor) -> type[Message]:
 def parser_of(descriptor: Descriptor) -> Callable[[bytes], Message]:
     """Return the function that reads serialized messages of a type. Thread-safe.
 
-    It raises DecodeError, also for a message that lacks a `required` field of proto2, which the
+    It raises `DECODE_ERRORS`, also for a message that lacks a `required` field of proto2, which the
     runtime itself accepts. Only types that have such fields pay for that check.
     """
     from_string = message_class(descriptor).FromString
