@@ -158,6 +158,7 @@ class LogQueue(logging.Handler):
 
     def _start(self) -> None:
         self._lines: queue.SimpleQueue[LogLine | None] = queue.SimpleQueue()
+        self._queue_lock = threading.RLock()  # reentrant for signal handlers that log
         self.lost = 0
         self._lost_reported = 0
         self._thread = threading.Thread(target=self._run, name="libevrpc-log", daemon=True)
@@ -176,15 +177,26 @@ class LogQueue(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Queue a record without blocking."""
-        if self._is_closed or self._lines.qsize() >= self._lines_max:
-            self.lost += 1  # without a lock: two threads at once may count one line
+        if self._is_full():  # such a record is not even formatted
+            self._count_lost(1)
             return
         try:
             text = self.format(record)
         except Exception:  # noqa: BLE001 - an argument of the log call may raise anything
             self.handleError(record)
             return
-        self._lines.put((record.created, text + "\n"))
+        with self._queue_lock:
+            if self._is_full():
+                self._count_lost(1)
+            else:
+                self._lines.put((record.created, text + "\n"))
+
+    def _is_full(self) -> bool:
+        return self._is_closed or self._lines.qsize() >= self._lines_max
+
+    def _count_lost(self, count: int) -> None:
+        with self._queue_lock:
+            self.lost += count
 
     def close(self) -> None:
         """Write the queued lines, waiting at most `close_s`, and end the thread.
@@ -230,7 +242,7 @@ class LogQueue(logging.Handler):
                 self._sink.write(lines)
                 self._lost_reported = lost
         except Exception:  # noqa: BLE001 - the count of lost lines is logged later
-            self.lost += len(lines) - bool(unreported)
+            self._count_lost(len(lines) - bool(unreported))
 
     def after_fork(self) -> None:
         """Start a thread in a forked child; lines that waited are written by the parent.

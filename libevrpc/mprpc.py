@@ -356,8 +356,8 @@ class MprpcController:
     def StartCancel(self) -> None:
         """Cancel the call that runs with this controller, if there is one. It is thread-safe."""
         self._canceled = True
-        if self._future is not None:
-            self._future.cancel()
+        if (future := self._future) is not None:  # another thread may `Reset` it
+            future.cancel()
         for key in list(self._on_cancel):
             hook = self._on_cancel.pop(key, None)  # None: another thread runs it
             if hook is not None:

@@ -26,6 +26,7 @@ a pointer for the result, the type is passed here, and the result is returned.
 
 from __future__ import annotations
 
+import itertools
 import random
 import threading
 from collections.abc import Iterable
@@ -247,7 +248,7 @@ class MultiServersDiscovery(Discovery):
     def __init__(self, servers: Iterable[str]) -> None:
         super().__init__("list://127.0.0.1:1")  # replaced before the first call
         self._rng = random.Random()
-        self._turn = self._rng.randrange(2**31 - 2)
+        self._turns = itertools.count(self._rng.randrange(2**31 - 2))  # `next` is atomic
         self._clients: list[XClient] = []
         self._lock = threading.Lock()
         self._servers: list[str] = []
@@ -283,8 +284,7 @@ class MultiServersDiscovery(Discovery):
             return self._rng.choice(servers)
         if mode != RoundRobinSelect:
             raise _wrong_mode(mode)
-        self._turn += 1
-        return servers[self._turn % len(servers)]
+        return servers[next(self._turns) % len(servers)]
 
     def GetAll(self) -> list[str]:
         """Return all addresses."""

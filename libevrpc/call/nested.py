@@ -101,6 +101,11 @@ class Dependency:
         self._failures: dict[Failure, int] = {}
         self._lock = threading.Lock()
 
+    def add_untimed(self) -> None:
+        """Count a one-way call or a stream that has ended."""
+        with self._lock:
+            self.untimed += 1
+
     def add_failure(self, hop: Hop, code: StatusCode, is_refused: bool) -> None:
         """Count a call that has failed."""
         kind = Failure(hop.address, code, is_refused and bool(hop.address), hop.deeper)
@@ -119,5 +124,11 @@ class Dependency:
 class Dependencies(dict[str, Dependency]):
     """The dependencies of one service, by the called service. Thread-safe."""
 
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
     def __missing__(self, target: str) -> Dependency:
-        return self.setdefault(target if len(self) < TARGETS_MAX else OTHERS, Dependency())
+        with self._lock:
+            if target in self:  # Another thread has added it, perhaps as the last one that fits.
+                return self[target]
+            return self.setdefault(target if len(self) < TARGETS_MAX else OTHERS, Dependency())

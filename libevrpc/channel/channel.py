@@ -140,8 +140,8 @@ class Channel:
         return made
 
     def _report_change(self) -> None:
-        if self.on_change is not None:
-            self.on_change()
+        if (on_change := self.on_change) is not None:  # another thread may remove it
+            on_change()
 
     def _report_down(self, connection: ClientConnection) -> None:
         """Replace a connection that takes no more calls, or whose server is silent."""

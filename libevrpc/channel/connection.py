@@ -509,9 +509,9 @@ class Connection(ConnectionState):
             sent = {call for call, frame in queued.items() if self._send_on(binding, call, frame)}
             transport.uncork()
             # Callers send from here on, and a closing client waits for what has been sent.
+            self.open = True  # first: a caller that finds the binding settles its call only then
             self._binding = binding
             self._unanswered.binding = binding
-            self.open = True
         for call, frame in queued.items():
             done = self._is_done_when_sent(call, frame)
             lost = transport.closed and not transport.took_from(call.offset)

@@ -283,6 +283,7 @@ class PendingCore:
     complete: Callable[[ClientCall], None]
     post_done: Callable[[ClientCall], None]
     post_timer: Callable[[], None]
+    places_lock: threading.RLock  # C needs none, since it counts and enters a call under the GIL
 
     def __init__(self, calls_max: int, loop: EventLoop) -> None:
         self.calls: dict[int, ClientCall] = {}
@@ -298,12 +299,14 @@ class PendingCore:
 
     def launch(self, call: ClientCall, frame: Sized, /) -> bool:
         """Enter a call and send its request; return False if it has failed, and is done."""
-        self.launched += 1
-        if len(self.calls) >= self.calls_max:
+        with self.places_lock:
+            self.launched += 1
+            if has_place := len(self.calls) < self.calls_max:
+                self.calls[call.correlation_id] = call
+        if not has_place:
             return self.launch_at_limit(call, frame)
         # The call is entered before `transport` is read. A thread that ends or retires the
         # connection clears `transport` before it looks for calls. So one thread notices the other.
-        self.calls[call.correlation_id] = call
         transport = self.transport
         if transport is not None and type(frame) is bytes and transport.send(frame, call):
             return True
@@ -363,6 +366,7 @@ class PendingCalls(PendingCore):
     Attributes:
         waiters: calls whose threads sleep. A thread that removes another thread's call from here
             sets `done` or `made_reader`, and wakes that thread.
+        places_lock: is held while a call takes a place. It also guards the calls that wait for one.
         read_arrived: reads the replies that a blocked asyncio loop has left in the socket.
     """
 
@@ -373,9 +377,9 @@ class PendingCalls(PendingCore):
         "_kept_places",
         "_missed_s",
         "_owner",
-        "_places_lock",
         "_timer",
         "_unplaced",
+        "places_lock",
         "read_arrived",
         "waiters",
     )
@@ -394,7 +398,7 @@ class PendingCalls(PendingCore):
         # slow to find its first key after many removals.
         self._unplaced: OrderedDict[ClientCall, tuple[Sized, float]] = OrderedDict()
         self._missed_s = 0.0  # the longest wait for a place of a call that has then expired
-        self._places_lock = threading.RLock()  # guards `_unplaced`, and `unplaced` of its calls
+        self.places_lock = threading.RLock()
         self._kept_places: list[None] = []  # a counter that needs no lock
 
     def send(self, call: ClientCall, frame: Sized) -> bool:
@@ -424,7 +428,7 @@ class PendingCalls(PendingCore):
 
     def take(self, call: ClientCall) -> bool:
         """Remove a call; return False if another thread already did."""
-        with self._places_lock:  # a call that is just getting its place is sent first
+        with self.places_lock:  # a call that is just getting its place is sent first
             taken = self.calls.pop(call.correlation_id, None) is not None
             waiting = self._unplaced.pop(call, None)
             if self._unplaced and monotonic_s() >= call.deadline_s:
@@ -482,9 +486,9 @@ class PendingCalls(PendingCore):
         if frame is None and self._calls_wait:  # a probe must not fail because its server is busy
             self.calls[call.correlation_id] = call
             return self._owner.send(call, frame) or self.refuse(call, False)
-        if frame is None or not self.may_wait(call):
-            return self.refuse(call, True)
-        with self._places_lock:  # the call must not count as in flight meanwhile
+        with self.places_lock:  # the call must not count as in flight meanwhile
+            if frame is None or not self.may_wait(call):
+                return self.refuse(call, True)
             self.calls[call.correlation_id] = call
             waits = self.wait_for_place(call, frame)
         return waits or self.refuse(call, False)
@@ -496,7 +500,7 @@ class PendingCalls(PendingCore):
 
     def wait_for_place(self, call: ClientCall, frame: Sized) -> bool:
         """Let a call that is entered wait; return False if the connection takes no more calls."""
-        with self._places_lock:
+        with self.places_lock:
             if call.correlation_id not in self.calls:
                 return True  # the thread that has taken the call ends it
             is_first = not self._unplaced
@@ -511,7 +515,7 @@ class PendingCalls(PendingCore):
 
     def unplaced_calls(self) -> list[ClientCall]:
         """Return the calls that wait for a place, the oldest first."""
-        with self._places_lock:
+        with self.places_lock:
             return list(self._unplaced)
 
     @contextmanager
@@ -536,7 +540,7 @@ class PendingCalls(PendingCore):
     def _give_places(self) -> None:
         """Send unplaced calls while there are places. Loop thread."""
         while True:
-            with self._places_lock:
+            with self.places_lock:
                 self.needs_places = bool(self._unplaced)  # before the places are counted
                 places = self._owner.count_places(self.in_flight) + len(self._kept_places)
                 if not self._unplaced or places >= self.calls_max:

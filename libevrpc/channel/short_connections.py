@@ -46,7 +46,7 @@ class ShortConnections(ConnectionState):
 
     Attributes:
         exchanges: those that have a socket or are to get one, by the ids of their calls.
-        counted: those of them that count against `calls_max`.
+        counted: those of them that count against `calls_max`. One is added under `places_lock`.
     """
 
     def __init__(
@@ -86,8 +86,9 @@ class ShortConnections(ConnectionState):
         wakeup.acquire()
         self.pending.waiters[call] = None
         try:
-            if not self._may_launch(call) or not self.pending.launch(call, frame):
-                return
+            with self.pending.places_lock:
+                if not self._may_launch(call) or not self.pending.launch(call, frame):
+                    return
             if not sleep_until(wakeup.acquire, call.deadline_s):
                 if self.pending.take(call):
                     self.expire(call)
@@ -102,7 +103,9 @@ class ShortConnections(ConnectionState):
 
     def start(self, call: ClientCall, frame: bytes) -> None:
         """See `ClientConnection`."""
-        if not (self._may_launch(call) and self.pending.start(call, frame)):
+        with self.pending.places_lock:
+            started = self._may_launch(call) and self.pending.start(call, frame)
+        if not started:
             self.pending.post_done(call)
 
     def send_oneway(self, call: ClientCall, frame: bytes) -> bool:

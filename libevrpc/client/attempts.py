@@ -646,7 +646,7 @@ class Attempts:
         if options.awaited is not None:
             options.awaited.pop(options, None)
         if self.oneway or self.stream is not None:
-            dependency.untimed += 1
+            dependency.add_untimed()
         else:
             dependency.latency.add(now_s - self.started_s)
 

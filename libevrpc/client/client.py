@@ -274,7 +274,7 @@ class ClientBase:
         routes = self._routes
         route = routes.get(service)
         if route is None and not service:
-            route = next(iter(routes.values()), None)
+            route = next(iter(routes.copy().values()), None)  # another thread may add one
         return () if route is None else route.router.endpoints()
 
     def close_routes(self) -> None:

@@ -64,7 +64,7 @@ def _after_ping(channel: Channel, then: Callable[[], object]) -> None:
 
 @replaceable
 class RouterCore:
-    """What a router does for every call. Any thread; without the GIL a count may be lost.
+    """What a router does for every call. Any thread.
 
     Attributes:
         only: the one endpoint, while there is nothing to choose or to report. For `Router` alone.
@@ -81,6 +81,7 @@ class RouterCore:
     credit_calls: Callable[[float], None]
     choose: Callable[[bytes | None, Collection[Endpoint], float], Picked]
     report: Callable[[Endpoint, float, float, str, float], None]
+    count_lock: threading.RLock  # guards `uncredited`; C needs none, since it counts under the GIL
 
     def pick(self, key: bytes | None, tried: Collection[Endpoint], now_s: float, /) -> Picked:
         """Choose an endpoint and count a call as started on it; None: there is none.
@@ -94,7 +95,8 @@ class RouterCore:
             self.credit_calls(now_s)
         picked = self.only or self.choose(key, tried, now_s)
         if picked is not None and not tried:
-            self.uncredited += 1
+            with self.count_lock:
+                self.uncredited += 1
         return picked
 
     def succeeded(
@@ -174,6 +176,7 @@ class Router(RouterCore):
         self._clock = clock
         self._open_channel = open_channel
         self._lock = Lock()
+        self.count_lock = threading.RLock()  # reentrant for signal handlers that make calls
         self._has_slots = False
         self._endpoints: tuple[Endpoint, ...] = ()
         self._cached = False  # the endpoints are from the cache of an earlier process
@@ -348,9 +351,10 @@ class Router(RouterCore):
 
     def credit_calls(self, now_s: float) -> None:
         """Pass the calls that were counted to the retry budget."""
-        with self._lock:
+        with self.count_lock:
             calls = self.uncredited
             self.uncredited = 0
+        with self._lock:
             self._budget.called(self.credited_s, calls)
             self.credited_s = now_s
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass
 
 from libevrpc.errors import RpcError, StatusCode
+from libevrpc.net.background_loop import watch_forks
 
 _PUSHBACK = "grpc-retry-pushback-ms"
 _PARTS_PER_TOKEN = 1000
@@ -15,7 +17,7 @@ _JITTER = 0.2
 class RetryThrottle:
     """Stops the retries of a channel while many of its calls fail (gRPC's proposal A6).
 
-    It counts thousandths of a token, as gRPC does. Any thread; a race may lose a count.
+    It counts thousandths of a token, as gRPC does. Thread-safe.
 
     Args:
         tokens_max: how many failures in a row empty it. Retries need more than half of these.
@@ -26,15 +28,23 @@ class RetryThrottle:
         self._max = tokens_max * _PARTS_PER_TOKEN
         self._earned = int(round(ratio * _PARTS_PER_TOKEN, 6))
         self._left = self._max
+        self.after_fork()
+        watch_forks(self)
+
+    def after_fork(self) -> None:
+        """Make a new lock, since a thread of the parent may hold the old one."""
+        self._lock = threading.RLock()  # reentrant for signal handlers that make calls
 
     def count_success(self) -> None:
         """Count a call that has succeeded."""
-        self._left = min(self._left + self._earned, self._max)
+        with self._lock:
+            self._left = min(self._left + self._earned, self._max)
 
     def count_failure(self) -> bool:
         """Count a try with a retryable status; return True if it may be retried."""
-        self._left = max(self._left - _PARTS_PER_TOKEN, 0)
-        return self._left > self._max // 2
+        with self._lock:
+            self._left = max(self._left - _PARTS_PER_TOKEN, 0)
+            return self._left > self._max // 2
 
 
 @dataclass(frozen=True, slots=True)

@@ -125,7 +125,7 @@ def encode_arguments(
 
 def _refuse_registered(body: Any) -> None:
     """Raise TypeError for a registered class that msgpack or JSON would take for its base."""
-    if hidden := tuple(each for each in REGISTERED if issubclass(each, _BUILT_IN)):
+    if hidden := tuple(each for each in list(REGISTERED) if issubclass(each, _BUILT_IN)):
         from libevrpc.encoding.typed.contents import holds
 
         if holds(body, lambda each: isinstance(each, hidden)):

@@ -283,10 +283,11 @@ class _SchemaMaker:
 
     def schema(self, hint: Any) -> Schema:
         made = self._made(hint)
-        for key, schema in self._new.items():
+        for schema in self._new.values():
             _refuse_endless(schema, ())
             schema.definition = _definition(schema)
             schema.weight = _weight(schema)
+        for key, schema in self._new.items():  # Other threads may use a schema and its parts now.
             _KNOWN.setdefault(key, schema)
         return _KNOWN.get(hint, made)
 
