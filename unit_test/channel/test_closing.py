@@ -20,6 +20,9 @@ class Sending:
     closed = False
     arrived = 0
 
+    def accepted_bytes(self):
+        return self.bytes_out + self.unsent_bytes
+
     def acknowledged_bytes(self):
         return self.arrived
 

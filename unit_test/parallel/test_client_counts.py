@@ -134,6 +134,8 @@ def test_a_closing_client_misses_no_bytes_that_a_send_is_just_moving():
     class Sending(Transport):
         """Sends between any two reads of its counts, unless its lock prevents that."""
 
+        sent = 0
+
         @property
         def bytes_out(self):
             before = self.sent
