@@ -83,7 +83,7 @@ def message_class(descriptor: Descriptor) -> type[Message]:
 def parser_of(descriptor: Descriptor) -> Callable[[bytes], Message]:
     """Return the function that reads serialized messages of a type. Thread-safe.
 
-    It raises DecodeError, also for a message that lacks a `required` field of proto2, which the
+    It raises `DECODE_ERRORS`, also for a message that lacks a `required` field of proto2, which the
     runtime itself accepts. Only types that have such fields pay for that check.
     """
     from_string = message_class(descriptor).FromString
