@@ -1,14 +1,14 @@
 """Whether the threads of this process run Python in parallel.
 
 Free-threaded Python turns its GIL on for good when it imports an extension that needs it
-(https://docs.python.org/3/howto/free-threading-python.html).
+(Python's guide "Python support for free threading").
 """
 
 import os
 import sys
 
 IS_FREE_THREADED = "free-threading" in sys.version
-"""The interpreter can run without the GIL. That page names this test; Windows has no `abiflags`."""
+"""The interpreter can run without the GIL. That guide names this test; Windows has no `abiflags`."""
 TURNED_ON = (
     "a module has turned the GIL back on, so all threads share one core;"
     " to find it, run with PYTHONWARNINGS=error::RuntimeWarning"

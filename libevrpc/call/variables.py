@@ -22,7 +22,7 @@ def call_variable(name: str) -> ContextVar[Any]:
     if not _variables and getattr(sys.flags, "thread_inherit_context", False):
         # Only the start can leave the variables out. Later, nothing distinguishes the thread's own
         # context, or a copy of that, from a copy that the program has passed to the thread.
-        threading.Thread.start = _without_variables(threading.Thread.start)  # type: ignore[method-assign, assignment]
+        threading.Thread.start = _without_variables(threading.Thread.start)  # type: ignore[method-assign]
     _variables.append(ContextVar(name, default=None))
     return _variables[-1]
 

@@ -14,9 +14,9 @@ from google.protobuf import text_format
 from google.protobuf.descriptor import FileDescriptor, ServiceDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
-from google.protobuf.message import DecodeError
 
 from libevrpc.encoding.compress import decompress
+from libevrpc.encoding.protobufs import DECODE_ERRORS
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.gen import health_pb2
 from libevrpc.gen.health_pb2 import HealthCheckRequest, HealthCheckResponse
@@ -81,7 +81,7 @@ class Builtins:
         """Answer a message for one of `PATHS`, unless the answer is the `last` one again."""
         try:
             response = self._response(stream_id, path, token, message)
-        except (RpcError, DecodeError) as exc:
+        except (RpcError, *DECODE_ERRORS) as exc:
             broken = RpcError(StatusCode.INTERNAL, "the request cannot be decoded")
             self._carrier.end_call(stream_id, exc if isinstance(exc, RpcError) else broken)
             return

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from weakref import WeakSet
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
-from google.protobuf.message import DecodeError, EncodeError
+from google.protobuf.message import EncodeError
 
 from libevrpc.call.interception import is_async, is_generator
 from libevrpc.call.scope import confined_to_thread
@@ -28,6 +28,7 @@ from libevrpc.encoding.hints import (
     signature_of,
 )
 from libevrpc.encoding.protobufs import (
+    DECODE_ERRORS,
     JsonRules,
     format_text,
     message_class,
@@ -145,7 +146,7 @@ def _protobuf_decoder(method: MethodDescriptor, json: JsonRules) -> Callable[[by
             if not content_type:  # protobuf
                 return parse(payload)
             return parse_text(request_class, payload, content_type, json)
-        except DecodeError as exc:
+        except DECODE_ERRORS as exc:
             text = f"request is not {with_article(name)}: {exc}"
             error = RpcError.from_errno(Errno.BAD_REQUEST, text)
             raise error.over_grpc(StatusCode.INTERNAL) from None
