@@ -8,7 +8,7 @@ import os
 import sys
 
 IS_FREE_THREADED = "free-threading" in sys.version
-"""The interpreter can run without the GIL. That guide names this test; Windows has no `abiflags`."""
+"""The interpreter can run without the GIL. That guide names this test."""
 TURNED_ON = (
     "a module has turned the GIL back on, so all threads share one core;"
     " to find it, run with PYTHONWARNINGS=error::RuntimeWarning"

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 import libevrpc
-from libevrpc import RpcError
+from libevrpc import RpcError, gil
 from libevrpc.protocols.http.messages import HttpRequest
 from libevrpc.server.monitoring.running import LISTED_MAX
 from libevrpc.server.server import parts_of
@@ -99,7 +99,13 @@ def probes(served):
 
 
 def functions(row):
-    return [each.partition(" ")[0] for each in row["stack"] if each.startswith("Shop.")]
+    names = (each.partition(" ")[0] for each in row["stack"] if "(server/test_stuck.py:" in each)
+    return [name if gil.is_enabled() else "Shop." + name.removeprefix("Shop.") for name in names]
+
+
+def place(function):
+    """Return a line of a stack. Without the GIL, that of a thread lacks the names of classes."""
+    return f"{function if gil.is_enabled() else function.partition('.')[2]} (server/test_stuck.py:"
 
 
 @pytest.mark.parametrize(
@@ -126,7 +132,7 @@ def test_a_handler_is_stuck_only_long_after_its_deadline(
     assert running(served)[0]["state"] == "STUCK"
     [line] = caplog.messages
     assert f"method=Shop.{method}" in line
-    assert f"{stack[0]} (server/test_stuck.py:" in line
+    assert place(stack[0]) in line
     assert page(served, "/status")["stuck"] == len(running(served))
     assert probes(served) == (200, 200)
     served.free.set()
@@ -163,7 +169,7 @@ def test_pages_show_no_source_and_no_values_and_with_access_rules_no_stack(world
     world.advance(20)
     for accept in ("text/html", "text/plain"):
         text = page(served, "/rpcz", accept)
-        assert "Shop._read_table (server/test_stuck.py:" in text
+        assert place("Shop._read_table") in text
         assert "a value" not in text
         assert "free.wait" not in text
         text = page(closed, "/rpcz", accept)
@@ -188,7 +194,7 @@ def test_a_blocked_loop_is_logged_once_and_its_other_tasks_are_not_blamed(world,
     assert "asyncio loop is blocked" in caplog.text
     world.advance(100)
     [line] = caplog.messages
-    assert "Shop._read_table (server/test_stuck.py:" in line
+    assert place("Shop._read_table") in line
     stuck = [each for each in running(served) if each["state"] == "STUCK"]
     assert [functions(each) for each in stuck] == [["Shop._read_table", "Shop.block"]]
 

@@ -179,7 +179,7 @@ class _SmallMessage:
 
 
 @cache
-def small_class(original: type[Message]) -> Any:
+def small_class(original: Any) -> Any:
     """Return the small class for a message of rpc_meta.proto."""
     empty = original()
     by_key = {}
