@@ -201,7 +201,7 @@ def small_class(original: Any) -> Any:
     return type(original.__name__, (_SmallMessage,), attributes)
 
 
-def _fastest(original: type[Message]) -> Any:
+def _fastest(original: Any) -> Any:
     is_in_python = isinstance(original.SerializeToString, FunctionType)
     return small_class(original) if is_in_python else original
 
