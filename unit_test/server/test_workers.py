@@ -183,6 +183,15 @@ def test_a_worker_that_is_slow_to_wake_counts_against_the_limit(monkeypatch):
     assert pool.threads == 2
 
 
+def test_workers_that_are_slow_to_wake_do_not_fill_the_pool(monkeypatch):
+    monkeypatch.setattr(WorkerPool, "_work", lambda *_: None)
+    pool = WorkerPool(32, 10)
+    pool.submit([object() for _ in range(3)])
+    for _ in range(40):
+        pool.wake_if_stalled()
+    assert pool.threads == 4
+
+
 def test_a_lone_call_waits_for_a_worker_that_is_slow_to_wake(monkeypatch):
     monkeypatch.setattr(WorkerPool, "_work", lambda *_: None)
     monkeypatch.setattr("libevrpc.server.executors.workers._PATIENCE_S", WAIT_S)

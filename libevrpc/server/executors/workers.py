@@ -363,7 +363,9 @@ class WorkerPool:
         elif self._idle:
             wake = self._idle.pop()
             self._searching = True
-        elif has_other:
+        elif has_other and len(self._threads) - len(self._taken) <= len(self._jobs):
+            # Otherwise, more workers are waking than jobs wait. They lack only a processor, and a
+            # new thread would lack one too, while it takes 400 KiB without the GIL.
             self._start_thread()
         return wake
 
