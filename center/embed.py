@@ -22,8 +22,8 @@ from center.runner import Runner, credentials_of
 from center.startup import CenterConfig, load_center
 from libevrpc import RpcClient, UsageError
 from libevrpc.clock import monotonic_s
+from libevrpc.config.center_settings import CenterSettings
 from libevrpc.config.loading import INTERNAL
-from libevrpc.config.settings import CenterSettings
 from libevrpc.errors import ConfigError
 from libevrpc.gen import center_pb2
 from libevrpc.system import system

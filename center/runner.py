@@ -72,8 +72,9 @@ from center.serving.service import WAIT_MAX_S, CenterService, status_message
 from center.store import Store
 from libevrpc import Deferred, RpcServer
 from libevrpc.clock import boottime_s
+from libevrpc.config.center_settings import CenterSettings
+from libevrpc.config.derived import tls_mode
 from libevrpc.config.loading import INTERNAL
-from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.errors import ConfigError, Errno, EvrpcError, ProtocolError
 from libevrpc.gen import center_pb2
 from libevrpc.net.addresses import format_address

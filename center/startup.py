@@ -11,8 +11,9 @@ from center.centers_list import CentersList, default_path, is_loopback, read_cen
 from center.lookup import OWN_NAME_S, Pause, await_own_name, is_numeric
 from center.runner import Runner
 from center.serving.access import asks_for_certificates, check_rules
+from libevrpc.config.center_settings import CenterSettings
+from libevrpc.config.derived import tls_mode
 from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.errors import ConfigError
 from libevrpc.net.resolver import Lookup
 from libevrpc.server.probe_port import ProbePort

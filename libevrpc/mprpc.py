@@ -42,9 +42,11 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from libevrpc.client.client import RpcClient
 from libevrpc.client.future import CallFuture
 from libevrpc.client.stubs import Stub
-from libevrpc.config.inifile import plain_value, unquoted
+from libevrpc.config.base import rules_of
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.loading import parse_value
-from libevrpc.config.settings import ClientSettings, ServerSettings, rules_of
+from libevrpc.config.quotes import plain_value, unquoted
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.config.textfile import cannot_read, decode_text
 from libevrpc.encoding.protobufs import message_class
 from libevrpc.errors import ConfigError, Errno, EvrpcError, RpcError, UsageError, with_article

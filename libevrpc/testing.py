@@ -16,9 +16,11 @@ from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import ServerStream
 from libevrpc.client.client import RpcClient
 from libevrpc.clock import monotonic_s
+from libevrpc.config.base import Settings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.loading import EDITION_VARIABLE, NO_CONFIG, load_settings
 from libevrpc.config.patterns import patterns_of
-from libevrpc.config.settings import ClientSettings, ServerSettings, Settings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, UsageError
 from libevrpc.protocols.events import Head, Request
 from libevrpc.server.calls.authentication import PeerCredentials

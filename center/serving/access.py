@@ -13,11 +13,11 @@ from libevrpc import RpcError, ServerController, StatusCode
 from libevrpc.balancing.tags import withheld_services
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ServerEntry, ServerState
+from libevrpc.config.center_settings import CenterSettings
 from libevrpc.config.credentials import read_tokens
-from libevrpc.config.inifile import nearest
+from libevrpc.config.derived import tls_mode
 from libevrpc.config.patterns import ANY, SIMILARITY_MIN, patterns_of_service, read_rules
-from libevrpc.config.settings import CenterSettings, tls_mode
-from libevrpc.config.spelling import closest
+from libevrpc.config.spelling import closest, nearest
 from libevrpc.errors import ConfigError
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.throttle import Throttle

@@ -21,7 +21,7 @@ from center.serving.reports import Reports, ReportSink
 from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import Deferred, RpcError, ServerController, StatusCode
 from libevrpc.clock import monotonic_s
-from libevrpc.config.settings import CenterSettings
+from libevrpc.config.center_settings import CenterSettings
 from libevrpc.gen import center_pb2
 
 WAIT_MAX_S = 60.0

@@ -19,7 +19,7 @@ from libevrpc.balancing.retry import RetryBudget, RetryPolicy
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.router import Router
 from libevrpc.cluster.clustermap import ClusterMap
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.net.addresses import Endpoint
 
 SERVICE, METHOD = "Shop", "Shop/count"

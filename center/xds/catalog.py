@@ -13,7 +13,7 @@ from center.serving.served_snapshot import ServedSnapshot
 from center.xds import resources
 from center.xds.hosts import Hosts
 from libevrpc.clock import monotonic_s
-from libevrpc.config.inifile import nearest
+from libevrpc.config.spelling import nearest
 from libevrpc.net.addresses import is_canonical_ipv4, parse_endpoint
 
 REMOVED_S = 2.0

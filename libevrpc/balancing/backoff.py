@@ -17,7 +17,7 @@ class Randomness(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class BackoffPolicy:
     """How long to wait before try after try. Immutable, any thread.
 

@@ -12,11 +12,9 @@ from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.base import HANDLER_FAULTS, Balancer
 from libevrpc.balancing.breaker import BreakerPolicy
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.balancing.overload import HostQueues
 from libevrpc.balancing.p2c import P2cBalancer, VnodeBalancer
 from libevrpc.balancing.pool import Providers
 from libevrpc.balancing.state import EndpointState
-from libevrpc.config.settings import AgentSettings
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint
 
@@ -113,6 +111,10 @@ class LarsBalancer(Balancer):
     def __init__(
         self, rng: Randomness, *, policy: BreakerPolicy | None = None, probe_by_calls: bool = True
     ) -> None:
+        # Clients with other balancers start without these modules.
+        from libevrpc.balancing.overload import HostQueues
+        from libevrpc.config.lars_settings import AgentSettings
+
         super().__init__(rng, policy=policy, probe_by_calls=probe_by_calls)
         self._queues: HostQueues[str] = HostQueues(AgentSettings())
         self._by_address: dict[str, EndpointState] = {}

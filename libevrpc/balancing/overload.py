@@ -6,9 +6,11 @@ from collections import deque
 from collections.abc import Hashable, Iterable
 from heapq import heappop, heappush
 from math import inf
-from typing import Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
-from libevrpc.config.settings import AgentSettings
+if TYPE_CHECKING:
+    from libevrpc.config.lars_settings import AgentSettings
+
 
 Key = TypeVar("Key", bound=Hashable)
 

@@ -134,7 +134,7 @@ class RetryBudget:
         self._total = sum(self._sums)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class RetryPolicy:
     """How often and how soon calls are tried again. Immutable, any thread.
 

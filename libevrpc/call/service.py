@@ -13,7 +13,7 @@ _Class = TypeVar("_Class", bound=type)
 _Error = TypeVar("_Error", bound=type[Exception])
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Mark:
     """The arguments of `service`, which are checked when the contract is read."""
 

@@ -20,7 +20,7 @@ OnIdle = Callable[[IdleProcess, Callable[[], object]], object]
 """Gets the offer to move a call, and the function that takes it."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ConnectionOptions:
     """Limits of one connection, and the token that it sends; see `ClientSettings`.
 

@@ -7,15 +7,9 @@ import logging
 import math
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
-from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import UsageError
-
-if TYPE_CHECKING:
-    from libevrpc import RpcClient
-
 
 EARLY_LOGGERS = ("libevrpc.config.loading", "libevrpc.server.slow_start")
 """Their warnings are printed even without a log: those about a misspelled environment variable, a
@@ -79,22 +73,6 @@ def add_log_level(parser: argparse.ArgumentParser, is_shown: bool = True) -> Non
         default="info",
         help=text if is_shown else argparse.SUPPRESS,
     )
-
-
-def open_client(target: str, given: argparse.Namespace, **settings: Any) -> RpcClient:
-    """Return a client with the options that `add_client_arguments` has added, and `settings`."""
-    from libevrpc import RpcClient  # imported here, so that other commands start sooner
-
-    return RpcClient(target, config=given.config, **_options(given) | settings)
-
-
-def client_settings(given: argparse.Namespace) -> ClientSettings:
-    """Return the settings of such a client."""
-    return load_settings(ClientSettings, config=given.config, arguments=_options(given))
-
-
-def _options(given: argparse.Namespace) -> dict[str, Any]:
-    return {"timeout_s": given.timeout, "token_file": given.token_file}
 
 
 def add_target(parser: argparse.ArgumentParser) -> None:

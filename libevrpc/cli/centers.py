@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from typing import TypeVar
 from urllib.parse import urljoin
 
 from libevrpc import ClientController, RpcClient, Stub
-from libevrpc.cli.arguments import client_settings, open_client
+from libevrpc.cli.clients import client_settings, open_client
 from libevrpc.cli.output import ExitStatus, status_of_error
 from libevrpc.cluster.clustermap import ClusterMap
-from libevrpc.config.settings import registry_tls_mode
+from libevrpc.config.derived import registry_tls_mode
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.gen import center_pb2
 from libevrpc.registry.backends.center.link import hint_of
@@ -118,15 +118,6 @@ def ask_map(target: Target, given: argparse.Namespace) -> ClusterMap:
 def services_of(cluster: ClusterMap) -> list[str]:
     """Return the full names of all services in a map, sorted."""
     return sorted({name for table in cluster.tables for name in table.services})
-
-
-def unknown_service(target: Target, service: str, known: Sequence[str]) -> RpcError:
-    """Return the error for a service that is not registered; it lists those that are."""
-    if not known:
-        return RpcError(StatusCode.UNAVAILABLE, f"no server is registered at {target.text}")
-    where = "the map" if target.scheme == "center" else f"registry {target.text}"
-    text = f"service {service} is not in {where}; known services: {', '.join(known)}"
-    return RpcError(StatusCode.UNIMPLEMENTED, text, errno=Errno.NO_SERVICE)
 
 
 def _open_center(address: str, given: argparse.Namespace, timeout_s: float | None) -> RpcClient:

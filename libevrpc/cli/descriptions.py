@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
@@ -11,10 +11,10 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import DecodeError
 
 from libevrpc import RpcClient
-from libevrpc.cli.codegen.compiler import run_protoc
 from libevrpc.client.method import split_method
-from libevrpc.errors import Errno, RpcError, UsageError
+from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 from libevrpc.gen import internal_pb2
+from libevrpc.registry.targets import Target
 
 _INTERNAL = internal_pb2.DESCRIPTOR.services_by_name["Internal"]
 
@@ -70,6 +70,8 @@ def compiled_service(proto: str, method: str, roots: Collection[Path] = ()) -> S
     Raises:
         UsageError: there is no such file or no compiler, the file has errors or no such service.
     """
+    from libevrpc.cli.codegen.compiler import run_protoc  # Only `--proto` needs `subprocess`.
+
     name, _ = split_method(method)
     path = next(filter(Path.is_file, (each / proto for each in (Path(), *roots))), None)
     if path is None:
@@ -111,6 +113,15 @@ def takes_stream(method: str) -> UsageError:
 def named(wanted: str, names: Collection[str]) -> list[str]:
     """Return the full names that `wanted` may mean: itself, else those that end with it."""
     return [wanted] if wanted in names else [each for each in names if each.endswith(f".{wanted}")]
+
+
+def unknown_service(target: Target, service: str, known: Sequence[str]) -> RpcError:
+    """Return the error for a service that is not registered; it lists those that are."""
+    if not known:
+        return RpcError(StatusCode.UNAVAILABLE, f"no server is registered at {target.text}")
+    where = "the map" if target.scheme == "center" else f"registry {target.text}"
+    text = f"service {service} is not in {where}; known services: {', '.join(known)}"
+    return RpcError(StatusCode.UNIMPLEMENTED, text, errno=Errno.NO_SERVICE)
 
 
 def unknown_method(service: str, name: str, known: list[str]) -> RpcError:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from libevrpc.compat import DEFAULT_EDITION, Rule
-from libevrpc.config.inifile import nearest
+from libevrpc.config.spelling import nearest
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import UsageError
 

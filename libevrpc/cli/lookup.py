@@ -7,13 +7,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from libevrpc.cli.arguments import client_settings
-from libevrpc.cli.centers import ask_map, services_of, unknown_service
-from libevrpc.cli.descriptions import named, refuse_service
+from libevrpc.cli.clients import client_settings
+from libevrpc.cli.descriptions import named, refuse_service, unknown_service
 from libevrpc.client.method import split_method
 from libevrpc.errors import ConfigError, RpcError
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
-from libevrpc.registry.backends.center.adapter import stored_services
 from libevrpc.registry.base import look_up
 from libevrpc.registry.targets import Target, parse_target
 
@@ -46,7 +44,9 @@ def find_service(given: argparse.Namespace) -> FoundService:
     target = parse_target(given.target)
     addresses: list[str] = []
     if target.scheme == "center" and not target.service:
-        service = _full_name(target, given.method, _names_at_centers(target, service, given))
+        from libevrpc.cli.center_lookup import names_at_centers
+
+        service = _full_name(target, given.method, names_at_centers(target, service, given))
     elif _lists_services(target) and not target.service:
         wait_s = min(LOOKUP_S, given.timeout or LOOKUP_S)
         names: list[str] = []
@@ -72,13 +72,10 @@ def find_servers(target: Target, service: str, given: argparse.Namespace) -> lis
             f"target {target.text}: Consul also lists other programs, so name a service, such as"
             f" {target.naming('package.Service')}"
         )
-    addresses: list[str] = []
     if target.scheme == "center":
-        cluster = ask_map(target, given)
-        names = services_of(cluster)
-        for name in named(service, names) if service else names:
-            if (table := cluster.table_of(name)) is not None:
-                addresses += (cluster.servers[each].address for each in table.members)
+        from libevrpc.cli.center_lookup import servers_at_centers
+
+        addresses, names = servers_at_centers(target, service, given)
     else:
         addresses, names = _ask_registry(target, service or INTERNAL_SERVICE, given, given.timeout)
         for name in named(service, names) if service else names:
@@ -86,23 +83,6 @@ def find_servers(target: Target, service: str, given: argparse.Namespace) -> lis
     if not addresses:
         raise unknown_service(target, service, names if service else [])
     return list(dict.fromkeys(addresses))
-
-
-def _names_at_centers(target: Target, service: str, given: argparse.Namespace) -> list[str]:
-    """Return the full names among which to look for `service`.
-
-    A client uses its stored map while the centers are away, and for a time after they have formed
-    another cluster. The call may then succeed although they do not list the service.
-    """
-    try:
-        cluster = ask_map(target, given)
-    except RpcError:
-        return named(service, stored_services(target, client_settings(given))) or [service]
-    names = services_of(cluster)
-    if named(service, names):
-        return names
-    stored = stored_services(target, client_settings(given))
-    return [each for each in named(service, stored) if stored[each] != cluster.cluster_id] or names
 
 
 def _lists_services(target: Target) -> bool:

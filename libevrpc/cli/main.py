@@ -13,7 +13,6 @@ from typing import Protocol
 from libevrpc import __version__, native
 from libevrpc.cli.arguments import EARLY_LOGGERS, Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
-from libevrpc.config.rules import KEEP_FREED_BYTES
 from libevrpc.errors import ConfigError, EvrpcError
 from libevrpc.net.allocator import owning_process
 
@@ -55,10 +54,10 @@ COMMANDS: dict[str, tuple[str, str]] = {
 """Where each `Command` lies in `commands`, and what it does."""
 
 
-def parser(first_word: str = "") -> Parser:
+def parser(chosen: str = "") -> Parser:
     """Return the parser of the command line.
 
-    If `first_word` names a command, only that command is imported, so the program starts sooner.
+    It lists all commands, but imports only the `chosen` one, and knows only its arguments.
     """
     made = Parser(
         prog="libevrpc",
@@ -71,14 +70,13 @@ def parser(first_word: str = "") -> Parser:
     made.add_argument("--version", action="version", version=version)
     commands = made.add_subparsers(dest="command", metavar="COMMAND", required=True)
     for name, (place, about) in COMMANDS.items():
-        if first_word in COMMANDS and first_word != name:
-            continue
-        module_name, _, attribute = place.partition(":")
-        module = import_module(f"libevrpc.cli.commands.{module_name}")
-        command: Command = getattr(module, attribute) if attribute else module
         each = commands.add_parser(name, help=about, description=f"{about[0].upper()}{about[1:]}.")
-        command.add_arguments(each)
-        each.set_defaults(run=command.run)
+        if name == chosen:
+            module_name, _, attribute = place.partition(":")
+            module = import_module(f"libevrpc.cli.commands.{module_name}")
+            command: Command = getattr(module, attribute) if attribute else module
+            command.add_arguments(each)
+            each.set_defaults(run=command.run)
     # Only for the help text: _run() hands the arguments of `center` to its own parser.
     commands.add_parser("center", help="run one center of a cluster", add_help=False)
     return made
@@ -106,7 +104,11 @@ def _run(words: list[str], as_json: bool) -> int:
     try:
         if words[:1] == ["center"]:
             return _run_center(words[1:])
-        given = parser(*words[:1]).parse_args(words, argparse.Namespace(words=words))
+        # No option of the program itself takes a value, so this word is the command.
+        chosen = next((each for each in words if not each.startswith("-")), "")
+        given = parser(chosen).parse_args(words, argparse.Namespace(words=words))
+        from libevrpc.config.rules import KEEP_FREED_BYTES  # `--help` ends before it needs this.
+
         with owning_process(KEEP_FREED_BYTES):
             result: ExitStatus = given.run(given)
     except EvrpcError as exc:

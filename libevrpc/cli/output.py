@@ -14,7 +14,7 @@ from io import TextIOWrapper
 from typing import Any, TextIO
 
 from libevrpc.compat import Rule
-from libevrpc.encoding.byte_places import to_base64
+from libevrpc.encoding.base64_text import to_base64
 from libevrpc.errors import Errno, EvrpcError, RpcError, StatusCode, UsageError, errno_of
 from libevrpc.observe.oneline import visible
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from libevrpc.cli.dev.imports import record_loaded_modules
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import EvrpcError, UsageError
 from libevrpc.server.server import RpcServer, parts_of
 from libevrpc.server.slow_start import StartWatch

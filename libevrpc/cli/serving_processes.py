@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from libevrpc.cli.serving import explains_itself, load_beside_probes, load_watched, open_probes, run
 from libevrpc.compat import Rule
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.server.hooks import StartInterrupted
 from libevrpc.server.processes import spawner

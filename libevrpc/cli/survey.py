@@ -9,14 +9,13 @@ from contextlib import ExitStack
 from typing import TypeVar
 
 from libevrpc import RpcClient
-from libevrpc.cli.arguments import client_settings, open_client
+from libevrpc.cli.clients import client_settings, open_client
 from libevrpc.cli.progress import progress
 from libevrpc.client.broadcast import AT_ONCE_MAX
 from libevrpc.clock import monotonic_s
-from libevrpc.config.settings import tls_mode
+from libevrpc.config.derived import tls_mode
 from libevrpc.errors import RpcError
-from libevrpc.registry.backends.dns import identity_of
-from libevrpc.registry.targets import parse_target
+from libevrpc.registry.targets import identity_of, parse_target
 
 Answer = TypeVar("Answer")
 

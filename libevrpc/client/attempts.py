@@ -21,7 +21,7 @@ import threading
 from collections.abc import Sized
 from copy import copy
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.retry import FailureKind, Retry, kind_of
@@ -29,7 +29,6 @@ from libevrpc.call.nested import Dependency, Hop, is_refusal, is_unexpected_refu
 from libevrpc.call.stream import ClientStream
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
-from libevrpc.client.connectivity import Connectivity
 from libevrpc.client.not_served import reports_missing, reports_missing_method
 from libevrpc.client.options import CallOptions
 from libevrpc.encoding.compress import compress, decompress
@@ -39,6 +38,9 @@ from libevrpc.observe.call_log import ClientCallLog
 from libevrpc.protocols.engine import NOT_SERVED_MARK, RequestExtras
 from libevrpc.protocols.events import Reply
 from libevrpc.protocols.prpc.extensions import MOVED_FIELD, read_idle
+
+if TYPE_CHECKING:
+    from libevrpc.client.connectivity import Connectivity
 
 _EARLY_S = 0.01
 """A call that ends this near its deadline ends because of it: peers round time-outs down."""

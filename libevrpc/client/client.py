@@ -11,7 +11,6 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from pathlib import Path
 from random import Random
 from threading import get_ident
 from types import TracebackType
@@ -40,9 +39,10 @@ from libevrpc.client.streaming import Exchange, StreamCall, new_stream, offer_st
 from libevrpc.client.stubs import MethodBase, Stub
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.credentials import ShownToken
+from libevrpc.config.derived import requested_keep_bytes, tls_mode
 from libevrpc.config.loading import TARGET_VARIABLE, adjusted, load_settings
-from libevrpc.config.settings import ClientSection, ClientSettings, requested_keep_bytes, tls_mode
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
 from libevrpc.native import accelerated
@@ -61,6 +61,7 @@ from libevrpc.registry.targets import Target, parse_target
 
 if TYPE_CHECKING:
     import ssl
+    from pathlib import Path
 
     from libevrpc.call.contract import MethodContract
     from libevrpc.gen.arguments import ClientArguments
@@ -79,7 +80,7 @@ _DRAIN_S = 1.0
 """How long `close` waits until the servers have read the one-way requests that they received."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ClientProfile:
     """Describes how the client behind a grpcio channel differs from `RpcClient`.
 
@@ -716,6 +717,8 @@ def _target_of(given: object, config: str | Path | None) -> Target:
     if given is not None:
         kind = with_article(type(given).__name__)
         raise ConfigError(f"target is {kind}: write it as text, host:port")
+    from libevrpc.config.client_section import ClientSection  # It takes milliseconds to make.
+
     settings = load_settings(ClientSection, config=config)
     if not settings.target:
         raise ConfigError(

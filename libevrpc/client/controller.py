@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import index
 from typing import Any
 
-from libevrpc.config.inifile import nearest
+from libevrpc.config.spelling import nearest
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.native import accelerated

@@ -17,10 +17,9 @@ from google.protobuf.message import DecodeError, EncodeError
 from libevrpc.call.service import declarations_of
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionFactory, ConnectionOptions
-from libevrpc.client.status_retries import StatusRetries
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import DEFAULT_EDITION
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.encoding.protobufs import ContentType, message_class, parse_text, parser_of
 from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
 from libevrpc.net.addresses import Endpoint, format_address
@@ -32,6 +31,7 @@ from libevrpc.registry.targets import Target
 
 if TYPE_CHECKING:
     from libevrpc.call.contract import MethodContract
+    from libevrpc.client.status_retries import StatusRetries
     from libevrpc.protocols.mprpc.codec import Order
     from libevrpc.protocols.tinyrpc.bodies import Body
 
@@ -44,7 +44,7 @@ _BYTES_SPECS_KEPT_MAX = 1024
 """A generated stub asks for all its methods, and some programs make a stub for each call."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class MethodSpec:
     """Describes how a client calls one method. Immutable, any thread.
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.interception import Chain
 from libevrpc.call.nested import Dependency
 from libevrpc.call.scope import CallScope
-from libevrpc.client.connectivity import Connectivity
 from libevrpc.client.controller import (
     TIMEOUT_S_MAX,
     ClientController,
@@ -22,7 +21,7 @@ from libevrpc.client.controller import (
 from libevrpc.client.method import MethodSpec
 from libevrpc.client.router import Router
 from libevrpc.clock import monotonic_s
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.encoding.compress import CompressType
 from libevrpc.errors import RpcError, UsageError
 from libevrpc.native import accelerated
@@ -30,6 +29,9 @@ from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.events import UNARY, Reply
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
+
+if TYPE_CHECKING:
+    from libevrpc.client.connectivity import Connectivity
 
 CallEnd = tuple[Reply | RpcError, Endpoint | None, int, float]
 """The arguments of `ClientController.note_end`."""

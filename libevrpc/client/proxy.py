@@ -15,8 +15,8 @@ from libevrpc.client.outgoing import run
 from libevrpc.client.streaming import Exchange, StreamCall, start_upload
 from libevrpc.client.stubs import CallArguments
 from libevrpc.compat import Rule
-from libevrpc.config.inifile import nearest
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.client_settings import ClientSettings
+from libevrpc.config.spelling import nearest
 from libevrpc.errors import RpcError, UsageError
 
 if TYPE_CHECKING:

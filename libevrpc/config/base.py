@@ -1,4 +1,4 @@
-"""`Settings`: checks the values of each kind in `settings.py`, and knows where they were set."""
+"""`Settings`: checks the values of each kind of settings, and knows where they were set."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class _WithOrigins:
     _places: Mapping[str, str]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Settings(_WithOrigins):
     """Base of all kinds of settings: checks every value when an object is made."""
 

@@ -13,13 +13,15 @@ import re
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
-from pathlib import Path
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.textfile import cannot_read, decode_text
 from libevrpc.errors import ConfigError
 from libevrpc.system import system
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +65,7 @@ def read_secrets(path: str | Path, what: str, *, comments: bool = False) -> list
             another setting. A key in place of a token would be sent to every server.
     """
     try:
-        with Path(path).open("rb") as file:
+        with open(path, "rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             is_exposed = system.has_file_modes and bool(mode & FORBIDDEN_MODE)
             is_mounted = is_exposed and system.is_on_read_only_mount(file.fileno())

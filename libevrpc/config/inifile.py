@@ -12,16 +12,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from libevrpc.config.spelling import closest
+from libevrpc.config.quotes import plain_value
+from libevrpc.config.spelling import nearest
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
-
-_OTHER_WORDS_FOR_LISTEN = ("addr", "address", "bind", "host", "port")
-"""Other frameworks use these, and their spelling gives no hint."""
-_QUOTED = "\"[^\"]*\"|'[^']*'|\u201c[^\u201c\u201d]*\u201d|\u2018[^\u2018\u2019]*\u2019"
-"""Text in straight quotes, or in the typographic quotes of word processors."""
-_COMMENT = re.compile(rf"(?:(?<![^\s,])(?:{_QUOTED})|[^#;]|(?<=\S)[#;])*")
-"""The part of a line before its comment: `#` and `;` count only after a blank, outside quotes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,18 +57,6 @@ class IniFile:
                     )
 
 
-def nearest(word: str, known: Iterable[str]) -> str:
-    """Return "; did you mean ...?" for the known word most like `word`, or the list of all."""
-    words = sorted(known)
-    spelled = {each.lower(): each for each in words}
-    if word in _OTHER_WORDS_FOR_LISTEN and "listen" in words:
-        word = "listen"
-    close = closest(word.lower(), spelled, similarity_min=0.5)
-    if close:
-        return f"; did you mean {spelled[close[0]]!r}?"
-    return f"; known: {', '.join(words)}"
-
-
 def read_ini(path: str | Path) -> IniFile:
     """Read the file at `path`.
 
@@ -107,25 +89,6 @@ def parse_ini(text: str, path: str) -> IniFile:
             _add_value(ini, values, line, number)
         previous = raw_line
     return ini
-
-
-def plain_value(text: str) -> str:
-    """Return a value without the comment after it, but with its quotes."""
-    found = _COMMENT.match(text.strip())
-    return found.group().strip() if found else ""
-
-
-def unquoted(text: str) -> str:
-    """Return a text without the quotes around it.
-
-    Raises:
-        ValueError: it begins with a quote that does not end where the text ends.
-    """
-    if re.fullmatch(_QUOTED, text):
-        return text[1:-1]
-    if text[:1] in tuple("\"'\u201c\u2018"):
-        raise ValueError(f"the {text[0]} at its start must end it too")
-    return text
 
 
 def _seems_to_continue(previous: str, line: str) -> bool:

@@ -13,19 +13,23 @@ import logging
 import math
 import os
 import re
-import shlex
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from functools import cache, lru_cache
-from pathlib import Path
-from typing import Any, TypeVar, cast, get_type_hints
+from typing import TYPE_CHECKING, Any, TypeVar, cast, get_type_hints
 
 from libevrpc import compat
-from libevrpc.config.inifile import IniFile, nearest, plain_value, read_ini, unquoted
+from libevrpc.config.base import Settings, rules_of
+from libevrpc.config.kinds import KINDS, SETTING_NAMES
 from libevrpc.config.patterns import ACCESS_SETTINGS
+from libevrpc.config.quotes import plain_value, unquoted
 from libevrpc.config.rules import KIB, MIB, MisfitError, require
-from libevrpc.config.settings import KINDS, Settings, rules_of
-from libevrpc.config.spelling import similarity
+from libevrpc.config.spelling import nearest, similarity
 from libevrpc.errors import ConfigError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from libevrpc.config.inifile import IniFile
 
 log = logging.getLogger(__name__)
 
@@ -82,7 +86,7 @@ def load_settings(
     # Some programs make a client for each call, and each look-up in `os.environ` is slow.
     environ = {name: environ[name] for name in environ if name.upper().startswith(PREFIX)}
     in_file, places = _from_file(kind, config, environ)
-    warn_of_unknown_variables(environ, {name: rules_of(each) for name, each in KINDS.items()})
+    warn_of_unknown_variables(environ, SETTING_NAMES)
     given = _from_environ(kind, environ) | _from_arguments(kind, arguments or {})
     places = {name: place for name, place in places.items() if name not in given}
     try:
@@ -182,6 +186,9 @@ def _refuse_literal_folder(name: str, literal: str, path: str) -> None:
 
 def _move_command(old: str, new: str) -> str:
     """Return a shell command that moves what is in folder `old` to `new` and overwrites nothing."""
+    import shlex  # Only this error needs them.
+    from pathlib import Path
+
     source, goal, parent = shlex.quote(old), shlex.quote(new), Path(new).parent
     if Path(old).is_relative_to(new):  # as "/x/ # fast disk": a folder cannot replace its parent
         return f"mv -n {source}/* {goal} && rmdir {source}"
@@ -193,17 +200,17 @@ def _from_file(
     kind: type[Settings], config: str | Path | None, environ: Mapping[str, str]
 ) -> tuple[dict[str, object], dict[str, str]]:
     """Return what `_from_ini` finds in the file `config`, or else in that of the environment."""
-    if config == NO_CONFIG:
+    if config == NO_CONFIG or (config is None and not config_in(environ)):
         return {}, {}
+    from libevrpc.config.inifile import read_ini  # Programs without a file start sooner.
+
     if config is not None:
         ini = read_ini(config)
         found = _from_ini(kind, ini)
         _warn_of_missing_section(str(ini.path), kind.SECTION, ini.sections)
         return found
-    if not (path := config_in(environ)):
-        return {}, {}
     try:  # This file is for all parts of a program, so it need not have a section for each.
-        return _from_ini(kind, read_ini(path))
+        return _from_ini(kind, read_ini(config_in(environ)))
     except ConfigError as exc:
         raise ConfigError(f"environment variable {CONFIG_VARIABLE}: {exc}") from exc
 
@@ -218,7 +225,7 @@ def config_in(environ: Mapping[str, str]) -> str:
 
 def _from_ini(kind: type[Settings], ini: IniFile) -> tuple[dict[str, object], dict[str, str]]:
     """Return the values of `kind` in a file, and ``file:line`` of each."""
-    ini.require_known({section: rules_of(each) for section, each in KINDS.items()})
+    ini.require_known(SETTING_NAMES)
     found: dict[str, dict[str, object]] = {}
     for section, values in ini.sections.items():
         parsed = found.setdefault(section, {})
@@ -400,7 +407,7 @@ _COMPARED_CHARS_MAX = 64
 """Length up to which an unknown name is compared with the settings: the comparison is quadratic."""
 _SIMILAR = 0.6
 """Similarity, 0 to 1, from which a setting is suggested for an unknown name."""
-_PLATFORM = re.compile(
+_PLATFORM = (
     r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$"
 )
 """Variables that Kubernetes sets for a service called libevrpc-server or the like."""
@@ -426,7 +433,7 @@ def warn_of_unknown_variables(
         upper = variable.upper()
         if not upper.startswith(PREFIX) or variable.startswith(_NOT_FOR_SETTINGS):
             continue
-        if variable in _OF_WHOLE_PROGRAM or _PLATFORM.search(upper):
+        if variable in _OF_WHOLE_PROGRAM or re.search(_PLATFORM, upper):
             continue
         section, _, name = variable.removeprefix(PREFIX).partition("_")
         if variable == upper and name.lower() in known.get(section.lower(), ()):

@@ -1,8 +1,9 @@
-"""Rules of settings: purpose, range and choices. Each field of `settings.py` carries one."""
+"""Rules of settings: purpose, range and choices. Each field of a kind of settings has one."""
 
 from __future__ import annotations
 
 import dataclasses
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,7 +25,7 @@ CENTER_SPAN_MAX_S = 3600.0
 """Longest duration that a setting of a center may have."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Rule:
     """Purpose and valid values of one setting.
 
@@ -199,3 +200,17 @@ def require(holds: bool, text: str, *names: str) -> None:
     """Raise MisfitError with `text`, about the settings `names`, unless `holds`."""
     if not holds:
         raise MisfitError(text, names)
+
+
+def probe_listen(program: str) -> Any:
+    """Declare the setting `probe_listen` of a server or a center."""
+    return setting(
+        "",
+        "address of a further port, which serves only /health/live and /health/ready in plain"
+        f" HTTP. It is open while the {program} starts and stops. If empty, there is no such port",
+    )
+
+
+def spelled_tags(text: str) -> str:
+    """Return tags in their normal spelling: "zone = a region=eu" becomes "zone=a, region=eu"."""
+    return ", ".join(re.sub(r"\s*=\s*", "=", text).replace(",", " ").split())

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+_OTHER_WORDS_FOR_LISTEN = ("addr", "address", "bind", "host", "port")
+"""Other frameworks use these, and their spelling gives no hint."""
+
 
 def closest(
     word: str, known: Iterable[str], *, count: int = 1, similarity_min: float = 0.6
@@ -19,3 +22,15 @@ def similarity(one: str, other: str) -> float:
     import difflib
 
     return difflib.SequenceMatcher(None, one, other).ratio()
+
+
+def nearest(word: str, known: Iterable[str]) -> str:
+    """Return "; did you mean ...?" for the known word most like `word`, or the list of all."""
+    words = sorted(known)
+    spelled = {each.lower(): each for each in words}
+    if word in _OTHER_WORDS_FOR_LISTEN and "listen" in words:
+        word = "listen"
+    close = closest(word.lower(), spelled, similarity_min=0.5)
+    if close:
+        return f"; did you mean {spelled[close[0]]!r}?"
+    return f"; known: {', '.join(words)}"

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import codecs
-from pathlib import Path
+import os
+from typing import TYPE_CHECKING
 
 from libevrpc.errors import ConfigError
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
@@ -48,7 +52,8 @@ def read_text(path: str | Path) -> str:
         ConfigError: it cannot be read or decoded.
     """
     try:
-        data = Path(path).read_bytes()
+        with open(os.fspath(path), "rb") as file:
+            data = file.read()
     except OSError as exc:
         raise ConfigError(f"{path}: {cannot_read(path, exc)}") from exc
     return decode_text(data, str(path))
@@ -57,6 +62,6 @@ def read_text(path: str | Path) -> str:
 def cannot_read(path: str | Path, error: OSError) -> str:
     """Return why a file cannot be read, for an error message that names the file."""
     text = f"cannot read it: {error.strerror or error}"
-    if isinstance(error, FileNotFoundError) and not Path(path).is_absolute():
+    if isinstance(error, FileNotFoundError) and not os.path.isabs(path):
         return f"{text} (a relative path starts at the working folder)"
     return text

@@ -1,4 +1,4 @@
-"""Finds the places where type hints declare bytes, and converts them to and from base64. Pure.
+"""Finds the places where type hints declare bytes, and converts the values there. Pure.
 
 JSON has no bytes, and a text does not show whether it is base64, so only a hint can decide. Unlike
 `conversion`, this module takes any hint, and neither checks nor changes any other value.
@@ -7,16 +7,15 @@ JSON has no bytes, and a text does not show whether it is base64, so only a hint
 from __future__ import annotations
 
 import dataclasses
-from base64 import b64decode, b64encode
 from collections.abc import AsyncIterable, Callable, Iterable, Mapping
 from functools import lru_cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints, is_typeddict
 
+from libevrpc.encoding.base64_text import BYTES
 from libevrpc.encoding.hints import hint_or
 from libevrpc.errors import ProtocolError
 
-_BYTES = (bytes, bytearray, memoryview)
 _NO_TEXT = (NoneType, bool, int, float)
 """Beside these members of a union, a text or a container still has only one meaning."""
 
@@ -67,23 +66,6 @@ class BytePlaces:
             raise ProtocolError("values are nested too deeply") from None
 
 
-def to_base64(value: Any) -> Any:
-    """Return bytes as text in base64, and any other value as it is."""
-    return b64encode(value).decode() if isinstance(value, _BYTES) else value
-
-
-def from_base64(value: Any) -> Any:
-    """Return the bytes of a text in base64, and any other value as it is.
-
-    Raises:
-        ProtocolError: the text is not base64.
-    """
-    try:
-        return b64decode(value, validate=True) if isinstance(value, str) else value
-    except ValueError:
-        raise ProtocolError(f"{value[:60]!r} is not base64") from None
-
-
 def places_of(hint: Any) -> BytePlaces | None:
     """Return the places of bytes in values of a type hint; None if it declares none."""
     seen: dict[int, tuple[Any, BytePlaces]] = {}
@@ -103,7 +85,7 @@ def _places(hint: Any, seen: dict[int, tuple[Any, BytePlaces]]) -> BytePlaces:
     if kind is Annotated:
         return _places(args[0], seen)
     if kind in (Union, UnionType):
-        members = [bytes if each in _BYTES else each for each in args if each not in _NO_TEXT]
+        members = [bytes if each in BYTES else each for each in args if each not in _NO_TEXT]
         alike = members and all(each == members[0] for each in members)
         return _places(members[0] if alike else Any, seen)
     for name in ("__supertype__", "__value__"):  # of a NewType, and of a `type` statement
@@ -111,7 +93,7 @@ def _places(hint: Any, seen: dict[int, tuple[Any, BytePlaces]]) -> BytePlaces:
             return _places(getattr(hint, name), seen)
         except (AttributeError, NameError):
             pass
-    places = BytePlaces(whole=kind in _BYTES)
+    places = BytePlaces(whole=kind in BYTES)
     seen[id(hint)] = hint, places
     if not isinstance(kind, type):
         return places

@@ -20,7 +20,7 @@ from typing import Annotated, Any, get_args, get_origin
 from msgpack import ExtType
 
 from libevrpc.compat import DEFAULT_EDITION
-from libevrpc.encoding.byte_places import from_base64, to_base64
+from libevrpc.encoding.base64_text import from_base64, to_base64
 from libevrpc.encoding.gob.primitives import short_repr
 from libevrpc.encoding.gob.schema import Kind, Schema, Typed, Uint
 from libevrpc.encoding.hints import UNIONS, UnreadableHintError, bare, hint_of, hint_or, shown

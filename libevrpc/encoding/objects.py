@@ -19,13 +19,8 @@ from typing import Any
 import msgpack
 
 from libevrpc.compat import DEFAULT_EDITION
-from libevrpc.encoding.byte_places import (
-    BytePlaces,
-    from_base64,
-    places_in_class,
-    places_of,
-    to_base64,
-)
+from libevrpc.encoding.base64_text import from_base64, to_base64
+from libevrpc.encoding.byte_places import BytePlaces, places_in_class, places_of
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.encoding.typed.own_types import REGISTERED
 from libevrpc.encoding.values import BoundError, load_json, load_msgpack, unsupported

@@ -43,7 +43,7 @@ JSON_FOR_HTTP = -1
 """The content type with which a typed result is encoded as JSON for a caller that is no proxy."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class JsonRules:
     """How a server reads and writes messages as JSON, where clients differ. Immutable.
 

@@ -17,8 +17,8 @@ from typing import Any
 
 from libevrpc.balancing.overload import HostQueues
 from libevrpc.clock import unix_s
+from libevrpc.config.lars_settings import AgentSettings
 from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import AgentSettings
 from libevrpc.errors import ConfigError
 from libevrpc.gen import lars_pb2
 from libevrpc.lars.reactor import UNSENT_PAUSE_BYTES, Connection, Hook, Peer, TcpClient, UdpServer

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from libevrpc.config.settings import ReporterSettings
+from libevrpc.config.lars_settings import ReporterSettings
 from libevrpc.errors import ConfigError
 from libevrpc.protocols.lars.codec import CallCounts, Module, parse_module
 

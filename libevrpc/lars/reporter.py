@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from libevrpc.clock import monotonic_s, unix_s
+from libevrpc.config.lars_settings import ReporterSettings
 from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import ReporterSettings
 from libevrpc.errors import StatusCode
 from libevrpc.gen import lars_pb2
 from libevrpc.lars.alerts import Alerts

@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from libevrpc.clock import monotonic_s
+from libevrpc.config.client_settings import ClientSettings
+from libevrpc.config.lars_settings import RoutesSettings
 from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import ClientSettings, RoutesSettings
 from libevrpc.gen import lars_pb2
 from libevrpc.lars.database import Database, DatabaseError
 from libevrpc.lars.reactor import Connection, TcpServer

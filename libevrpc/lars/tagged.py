@@ -9,7 +9,7 @@ from functools import partial
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.tags import withheld_services
 from libevrpc.cluster.clustermap import ServerState
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.errors import ConfigError
 from libevrpc.lars.service import Counters
 from libevrpc.net.addresses import Endpoint, parse_endpoint

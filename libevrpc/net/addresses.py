@@ -7,7 +7,6 @@ resolves a name.
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from dataclasses import dataclass, field, replace
 
@@ -219,6 +218,8 @@ def _split_bracketed(text: str) -> tuple[str, str]:
         raise ConfigError(f"address {text!r} lacks the closing ']'; write [v6]:port")
     if not rest.startswith(":"):
         raise ConfigError(f"address {text!r} has no port; write [{inside}]:port")
+    import ipaddress  # Programs with only names and `_IPV4` start without it.
+
     try:
         # IPv4 is accepted too, so that one template, such as [$(POD_IP)]:9998, fits both versions.
         return ipaddress.ip_address(inside).compressed, rest[1:]
@@ -252,6 +253,8 @@ def _split_plain(text: str) -> tuple[str, str]:
         raise ConfigError(f"address {text!r} has no host; write 127.0.0.1:port or 0.0.0.0:port")
     host = name.lower()
     if _DIGITS_AND_DOTS.fullmatch(host):
+        import ipaddress
+
         try:
             return str(ipaddress.IPv4Address(host)), port_text
         except ValueError:

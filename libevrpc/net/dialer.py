@@ -17,18 +17,20 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.net.proxy import HttpProxy
 from libevrpc.net.resolver import Address, numeric_address, resolve, with_loopbacks
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import tune_socket
 from libevrpc.system import system
 from libevrpc.system.polling import WRITE
+
+if TYPE_CHECKING:
+    from libevrpc.net.proxy import HttpProxy
 
 _NAME_KEPT_S = 5.0
 """How long a `LoopDialer` uses the address of a name without another look-up."""
@@ -36,12 +38,12 @@ _UNIX_RETRY_S = 0.005
 """How soon a connect is repeated after the listener's queue was full; only unix sockets need it."""
 
 Secure = Callable[[socket.socket, Endpoint, float], socket.socket]
-ProxyOf = Callable[[Endpoint], HttpProxy | None]
+ProxyOf = Callable[[Endpoint], "HttpProxy | None"]
 Outcome = socket.socket | OSError
 """A connected, tuned socket, or why there is none."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class DialOptions:
     """Time limits in seconds: for the look-up, for all addresses together, and for both.
 

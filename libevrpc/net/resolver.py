@@ -154,6 +154,10 @@ def numeric_address(endpoint: Endpoint) -> Address | None:
     """Return the address of an endpoint that needs no look-up; None if it has a name."""
     if endpoint.path:
         return (system.unix_family, endpoint.path) if system.has_unix_sockets else None
+    # getaddrinfo imports Python's codec of IDNA at its first use, even for a number.
+    with contextlib.suppress(OSError, ValueError):
+        socket.inet_pton(socket.AF_INET, endpoint.host)
+        return socket.AF_INET, (endpoint.host, endpoint.port)
     try:
         found = socket.getaddrinfo(
             endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST

@@ -17,8 +17,9 @@ from math import inf
 from typing import Any, NamedTuple
 
 from libevrpc.clock import monotonic_s, unix_s
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.credentials import Reloading
-from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated

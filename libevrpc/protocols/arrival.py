@@ -10,7 +10,7 @@ PROGRESS_BYTES: Final = 64 * 1024
 """The least amount that counts as progress. With the default span, that is 2.2 KiB a second."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ArrivalLimit:
     """A message must be whole within `span_s`; each `progress_bytes` of it begin a new span.
 
@@ -21,7 +21,7 @@ class ArrivalLimit:
     progress_bytes: float = inf
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class Arrival:
     """The current span of one incomplete message: its start, and a count of bytes at that time."""
 

@@ -58,7 +58,7 @@ class Oneway(Enum):
     AWAITED_REPLY = auto()  # a GOAWAY may return the request, so it stays in flight until then
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Features:
     """What a protocol carries. Code outside of this package asks these, never for a protocol.
 
@@ -214,7 +214,7 @@ class Engine(ABC):
 # -- the server's end -----------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ObjectShape:
     """The signature of a plain object's method; the controller's parameter does not count.
 

@@ -1,4 +1,7 @@
-"""The events that the engines of all protocols report, and the limits of a message. Pure."""
+"""The events that the engines of all protocols report, and the limits of a message. Pure.
+
+Events are not frozen, because a frozen dataclass takes twice as long to define and to construct.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +129,7 @@ class Reply:
     user_fields: dict[str, str] | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Rejected:
     """A request that the engine refuses. The server counts it, and answers it unless `answered`."""
 
@@ -135,21 +138,21 @@ class Rejected:
     answered: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Cancelled:
     """A call has ended at its caller or in the engine, and needs no answer."""
 
     correlation_id: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Returned:
     """The server goes away without having taken this request; a `GoAway` comes before."""
 
     correlation_id: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class PageRequest:
     """A request for a page that takes long to make; no call.
 
@@ -221,7 +224,7 @@ class StreamClosed(StreamEvent):
     drop: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class MessagesLost:
     """The last messages of a raw stream that was closed here may not have arrived."""
 
@@ -231,7 +234,7 @@ class MessagesLost:
 # -- the connection -------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Handshake:
     """The peer has sent a valid message that is no call, with this token.
 
@@ -243,7 +246,7 @@ class Handshake:
     precedes_call: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Hello:
     """The peer supports heartbeats and GOAWAY.
 
@@ -257,14 +260,14 @@ class Hello:
     token: bytes | None = field(default=None, repr=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class GoAway:
     """The server takes no more calls on this connection; if `stale`, it does on a new one."""
 
     stale: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LateCalls:
     """A stopping server offers to return these calls, which it may not finish in time.
 
@@ -276,7 +279,7 @@ class LateCalls:
     drain_s: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class IdleProcess:
     """A server offers to return a call that waits, because another of its processes is idle.
 
@@ -290,7 +293,7 @@ class IdleProcess:
     port_offset: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Awaiting:
     """A call is near its deadline, and its handler waits for a call of `origin`; empty: no more.
 
@@ -301,21 +304,21 @@ class Awaiting:
     origin: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Unauthenticated:
     """The server refuses the token of the connection, and so all its calls."""
 
     text: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Dropped:
     """A frame was ignored; the connection goes on."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Broken:
     """The bytes cannot be decoded any further: close the connection. Always the last event.
 
@@ -329,14 +332,14 @@ class Broken:
     by_peer: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Close:
     """End the connection behind what was sent; with `reset`, so that the peer's read fails."""
 
     reset: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Switch:
     """`rest` and all later bytes are for `engine`; None: detect their protocol."""
 
@@ -344,7 +347,7 @@ class Switch:
     engine: Any = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Later:
     """Run this step of the engine on the loop after a delay; an engine has no timer of its own."""
 

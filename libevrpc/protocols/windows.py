@@ -31,7 +31,7 @@ SERVER_FACTOR: Final = 4
 _UPDATE_BYTES_MAX: Final = 2**20
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class ServerBudget:
     """By how much the windows of all connections of a server may still grow, under `lock`."""
 
@@ -39,7 +39,7 @@ class ServerBudget:
     lock: AbstractContextManager[object] = field(default_factory=nullcontext)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class Window:
     """The window of one stream that has taken one over, or whose reader has consumed `STEP_BYTES`.
 

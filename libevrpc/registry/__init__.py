@@ -2,6 +2,7 @@
 
 targets.py           parses targets, such as `center://host:8899`
 base.py              the interface of both ends, and how a target gets its adapter
+announcement.py      what a server passes to its registries
 announcer.py         the server's end of all registries but the centers
 watcher.py           the client's end of these registries
 session.py           what their adapters implement

@@ -18,7 +18,7 @@ from libevrpc.balancing.backoff import Backoff, BackoffPolicy, Randomness
 from libevrpc.clock import monotonic_s
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.registry.base import Announcement, LoadSample
+from libevrpc.registry.announcement import Announcement, LoadSample
 from libevrpc.registry.session import (
     AnnounceSession,
     EntryRefusedError,

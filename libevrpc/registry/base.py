@@ -13,13 +13,12 @@ import logging
 import queue
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
 from types import MappingProxyType, ModuleType
 from typing import TYPE_CHECKING, Protocol
 
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.cluster.usage import RecentCalls, Usage
-from libevrpc.config.settings import ClientSettings, ServerSettings, registry_tls_mode
+from libevrpc.config.client_settings import ClientSettings
+from libevrpc.config.derived import registry_tls_mode
 from libevrpc.config.spelling import closest
 from libevrpc.errors import ConfigError, Errno, RpcError
 from libevrpc.net.addresses import Endpoint
@@ -30,6 +29,8 @@ if TYPE_CHECKING:
     from libevrpc.balancing.backoff import Randomness
     from libevrpc.balancing.balancers import Balancer
     from libevrpc.balancing.breaker import BreakerPolicy
+    from libevrpc.config.server_settings import ServerSettings
+    from libevrpc.registry.announcement import Announcement, LoadSample
 
 _PACKAGE = "libevrpc.registry.backends."
 _ADAPTERS: Mapping[str, str] = MappingProxyType(
@@ -45,6 +46,8 @@ _ADAPTERS: Mapping[str, str] = MappingProxyType(
     }
 )
 """Scheme -> module in `backends`."""
+_REGISTRARS: Mapping[str, str] = MappingProxyType({"center": "center.registrar"})
+"""The adapters whose end for servers is a module of its own, which clients do not import."""
 _LISTS = ("direct", "list")
 """Schemes that need no registry."""
 _WITHOUT_PLAINTEXT = ("center", *TLS_SCHEMES, "file", "dns")
@@ -56,69 +59,6 @@ _SERVICES_NAMED_MAX = 20
 """Most services that one error text names."""
 _SERVICES_COMPARED_MAX = 1000
 """Most services that are searched for a name similar to the one asked for."""
-
-
-@dataclass(frozen=True, slots=True)
-class Announcement:
-    """What a server publishes about itself. Immutable, any thread.
-
-    Attributes:
-        address: the address that clients dial.
-        services: full names of the services, sorted.
-        weight: the server's share of the load, relative to other servers.
-        tags: labels that clients may choose servers by.
-        limit: most calls that one client may have in flight here; 0: unlimited.
-        methods: the services' methods as ``pkg.Service/Method``, sorted; for registries with one
-            entry per method.
-        drained: clients call the server only if they have no other one.
-        ready: if False, clients do not find the server.
-    """
-
-    address: str
-    services: tuple[str, ...]
-    weight: float = 1.0
-    tags: tuple[str, ...] = ()
-    limit: int = 0
-    methods: tuple[str, ...] = ()
-    drained: bool = False
-    ready: bool = True
-
-
-@dataclass(frozen=True, slots=True)
-class LoadSample:
-    """How busy a server is.
-
-    Attributes:
-        utilisation: 0..1 since the previous sample: the highest use of CPU, workers or a loop,
-            raised where other programs keep the host busy.
-        cpu: 0..1 of the processors that this process can use: one under the GIL.
-        memory_bytes: resident memory.
-        in_flight: calls that were accepted and not answered yet.
-        qps: calls per second since the previous sample.
-        connections: open connections.
-        host_load: 0..1 of the processors that this process could use: the part that other programs
-            take.
-        service_rates: calls and errors per second, by service.
-        usage: what the server's weight is computed from, or None until it has been measured.
-        waiting: calls that wait for a worker, or None if that is unknown.
-        recent_calls: the calls of the last minute, by service.
-        unfinished: see `ServerStatistics`; None if that is unknown.
-        digest: an encoded `Digest`, for centers only.
-    """
-
-    utilisation: float
-    cpu: float
-    memory_bytes: int
-    in_flight: int
-    qps: float
-    connections: int
-    host_load: float = 0.0
-    service_rates: Mapping[str, tuple[float, float]] = field(default_factory=dict)
-    usage: Usage | None = None
-    waiting: int | None = None
-    recent_calls: Mapping[str, RecentCalls] = field(default_factory=dict)
-    unfinished: int | None = None
-    digest: bytes = b""
 
 
 class Registrar(Protocol):
@@ -213,7 +153,8 @@ def open_registrar(target: Target, settings: ServerSettings) -> Registrar:
             f"registry = {target.text}: servers cannot be announced there; write"
             " center://host:port,host:port (or zk://, etcd://, consul://, http://)"
         )
-    registrar: Registrar = _adapter(target, settings).registrar(target, settings)
+    adapter = _adapter(target, settings, _REGISTRARS.get(target.scheme, ""))
+    registrar: Registrar = adapter.registrar(target, settings)
     return registrar
 
 
@@ -298,8 +239,12 @@ def require_adapter(target: Target, settings: ClientSettings) -> None:
         tls_of(target, settings)
 
 
-def _adapter(target: Target, settings: ServerSettings | ClientSettings) -> ModuleType:
-    """Import the module for a target's scheme.
+def _adapter(
+    target: Target,
+    settings: ServerSettings | ClientSettings,
+    module: str = "",
+) -> ModuleType:
+    """Import the adapter for a target's scheme, or the given `module` of it.
 
     Raises:
         ConfigError: it would send plaintext although TLS is required, or it needs a library that is
@@ -311,7 +256,7 @@ def _adapter(target: Target, settings: ServerSettings | ClientSettings) -> Modul
             " another registry, or remove the setting if plaintext is acceptable"
         )
     try:
-        return importlib.import_module(_PACKAGE + _ADAPTERS[target.scheme])
+        return importlib.import_module(_PACKAGE + (module or _ADAPTERS[target.scheme]))
     except ModuleNotFoundError as exc:
         missing = (exc.name or "").partition(".")[0]
         if missing == "libevrpc":  # a broken installation, which no extra repairs

@@ -15,7 +15,7 @@ import msgspec
 
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import LIMIT_MAX, TRANSPORTS, Endpoint, parse_endpoint
-from libevrpc.registry.base import Announcement
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.session import RegistryError
 
 VERSION = 1

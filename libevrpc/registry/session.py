@@ -20,7 +20,7 @@ from typing import Protocol
 
 from libevrpc.errors import EvrpcError
 from libevrpc.net.addresses import Endpoint
-from libevrpc.registry.base import Announcement
+from libevrpc.registry.announcement import Announcement
 
 LOGGED_MAX = 8
 """Most failures that are logged in one outage; further ones are not."""

@@ -13,10 +13,13 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from libevrpc.clock import monotonic_s
-from libevrpc.config.settings import ServerSettings
 from libevrpc.system import system
+
+if TYPE_CHECKING:
+    from libevrpc.config.server_settings import ServerSettings
 
 log = logging.getLogger(__name__)
 

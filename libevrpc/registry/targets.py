@@ -13,10 +13,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from types import MappingProxyType
+from typing import TYPE_CHECKING
 
 from libevrpc.config.spelling import closest
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import UNIX_PREFIX, Endpoint, format_address, parse_endpoint
+
+if TYPE_CHECKING:
+    from libevrpc.config.client_settings import ClientSettings
 
 DIRECT = "direct"
 """Scheme of a target that is one address."""
@@ -445,3 +449,12 @@ TARGET_PARSERS: Mapping[str, TargetParser] = MappingProxyType(
         "lars": _parse_lars,
     }
 )
+
+
+def identity_of(target: Target, settings: ClientSettings) -> str:
+    """Return the name that all servers of a target have; empty: each has its own address.
+
+    If an address from DNS were checked, whoever answers DNS could choose among all certificates.
+    """
+    by_name = target.scheme == "dns" and settings.tls_dns_identity == "name"
+    return target.endpoints[0].host if by_name else ""

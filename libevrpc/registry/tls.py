@@ -12,15 +12,18 @@ import socket
 import ssl
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from libevrpc.clock import monotonic_s
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.credentials import Reloading, read_secrets
-from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.net.tls import client_context
 from libevrpc.observe.oneline import one_line
 from libevrpc.registry.targets import TLS_OPTIONS, Target
+
+if TYPE_CHECKING:
+    from libevrpc.config.server_settings import ServerSettings
 
 ADD_TLS = "add tls_ca_file=/path or tls=required to the target's options"
 MAY_NEED_TLS = f"if this port requires TLS, {ADD_TLS}"

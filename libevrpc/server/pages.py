@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.protocols.http.pages import MethodPage
 from libevrpc.server.calls.internal import types_of
 from libevrpc.server.monitoring.statistics import ServerStatistics

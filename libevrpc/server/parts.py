@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 from libevrpc.call.interception import Interceptor
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_tokens
+from libevrpc.config.derived import tls_mode
 from libevrpc.config.origins import canonical_origin
-from libevrpc.config.settings import ServerSettings, tls_mode
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.observe.metrics import Metric
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.events import MessageLimits

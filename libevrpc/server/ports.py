@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint, format_address, is_host_name, parse_endpoint
 from libevrpc.net.listener import bind_endpoints, is_loopback

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import secrets
 from collections.abc import Sequence
 
 from libevrpc.gen.internal_pb2 import ProcessesResponse
@@ -62,7 +61,7 @@ class ProcessTable:
             cells[column * processes : (column + 1) * processes] for column in range(_COLUMNS)
         )
         # The parent maps the table first and draws the id, which each child then finds there.
-        cells[-1] = cells[-1] or 1 + secrets.randbits(62)
+        cells[-1] = cells[-1] or 1 + (int.from_bytes(os.urandom(8)) >> 2)  # 62 bits
         self.server_id: int = cells[-1]
 
     def publish_connections(self, connections: int) -> None:

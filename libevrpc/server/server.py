@@ -11,7 +11,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc.call.interception import Interceptor
 from libevrpc.config.loading import adjusted, load_settings
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import UsageError
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.server.hook_owner import Hook, Lifespan, owners_of_server

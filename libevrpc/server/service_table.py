@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 from google.protobuf.descriptor import ServiceDescriptor
 
-from libevrpc.config.settings import ServerSettings
+from libevrpc.call.idle import wait_until_idle
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.encoding.protobufs import JsonRules
 from libevrpc.errors import UsageError
 from libevrpc.net.eventloop import may_block
@@ -16,7 +17,6 @@ from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.hook_owner import owners_of
 from libevrpc.server.hooks import Hooks
 from libevrpc.server.membership.membership import Membership
-from libevrpc.server.membership.steering import wait_until_idle
 from libevrpc.server.services.methods import MethodEntry, MethodTable
 from libevrpc.server.services.offers import Offer
 from libevrpc.server.services.services import object_services, service_entries

@@ -11,7 +11,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Protocol
 
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.server.monitoring.statistics import ServerStatistics
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import RpcError
 from libevrpc.net.tls import ServerTls
 from libevrpc.protocols.detection import AdapterContext, NotAcceptingError, ProtocolAdapter

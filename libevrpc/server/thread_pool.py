@@ -10,7 +10,8 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.binding import Binding
-from libevrpc.config.settings import ServerSettings, is_set_by_user, requested_keep_bytes
+from libevrpc.config.derived import is_set_by_user, requested_keep_bytes
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.arrival import PROGRESS_BYTES

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from libevrpc.call.binding import Binding
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import UsageError
 from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server import process_settings

@@ -11,10 +11,12 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from libevrpc.system.polling import PollSet, ReadPoll
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 _WAIT_MAX_MS = 86_400_000
 _LOCAL_HANDSHAKE_S = 0.1
@@ -197,9 +199,10 @@ class Files(ABC):
         import tempfile
 
         with tempfile.TemporaryDirectory(prefix="libevrpc-") as folder:
-            path = Path(folder, "private")
-            path.write_bytes(content)
-            yield str(path)
+            path = os.path.join(folder, "private")
+            with open(path, "wb") as file:
+                file.write(content)
+            yield path
 
 
 class System(Sockets, Files):
@@ -285,7 +288,7 @@ class System(Sockets, Files):
         """
         import tempfile
 
-        fd = os.open(Path(tempfile.gettempdir(), name), os.O_RDWR | os.O_CREAT, 0o600)
+        fd = os.open(os.path.join(tempfile.gettempdir(), name), os.O_RDWR | os.O_CREAT, 0o600)
         try:
             self.lock_file(fd, wait=False)
             yield

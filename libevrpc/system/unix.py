@@ -18,11 +18,13 @@ import socket
 import struct
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from libevrpc.system.base import Keepalive, System
 from libevrpc.system.polling import PollSet, ReadPoll, SelectorSet
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 _SO_NWRITE = 0x1024
 """The bytes in the send buffer, by <sys/socket.h> of macOS. Python has no name for it."""

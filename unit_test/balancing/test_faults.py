@@ -3,7 +3,7 @@
 import pytest
 
 from libevrpc.balancing.faults import is_fault, is_mistake
-from libevrpc.call.declared_errors import DeclaredError
+from libevrpc.call.exceptions.declared import DeclaredError
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 
 FAULTS = {

@@ -1,10 +1,11 @@
-"""What `import libevrpc` may not bring into every program that uses it."""
+"""What programs and commands must not import, so that they start quickly."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 
 import pytest
 
@@ -34,9 +35,10 @@ def modules_of(program: str) -> set[str]:
     """Return the modules that a process has imported after `program`."""
     # coverage imports much of its own
     environ = {name: each for name, each in os.environ.items() if not name.startswith("COVERAGE")}
-    words = [sys.executable, "-c", f"import sys; {program}; print(*sys.modules)"]
-    done = subprocess.run(words, env=environ, capture_output=True, text=True, check=True)
-    return set(done.stdout.split())
+    words = [sys.executable, "-c", f"import sys; {program}\nprint(*sys.modules)"]
+    done = subprocess.run(words, env=environ, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return set(done.stdout.splitlines()[-1].split())
 
 
 RECORD_OUR_IMPORTS = """
@@ -90,3 +92,110 @@ def test_a_command_of_the_program_imports_no_other_command() -> None:
     modules = modules_of("from libevrpc.cli.main import parser; parser('call')")
     assert "libevrpc.cli.commands.call" in modules
     assert not modules & {"libevrpc.cli.commands.serve", "libevrpc.server.server"}
+
+
+SERVER_SIDE = (
+    "libevrpc.cluster.reporting",
+    "libevrpc.config.center_settings",
+    "libevrpc.config.lars_settings",
+    "libevrpc.config.server_settings",
+    "libevrpc.protocols.prpc.server",
+    "libevrpc.registry.announcement",
+    "libevrpc.server",
+)
+UNUSED_BY_A_CLIENT = (
+    *SERVER_SIDE,
+    *(f"libevrpc.protocols.{each}" for each in ("grpc", "http", "http2", "mprpc", "tinyrpc")),
+    "asyncio",
+    "libevrpc.client.connectivity",
+    "libevrpc.config.inifile",
+    "libevrpc.net.proxy",
+    "rich",
+    "ssl",
+    "subprocess",
+    "zmq",
+)
+UNUSED_WITHOUT_A_REGISTRY = (*UNUSED_BY_A_CLIENT, "libevrpc.cluster", "libevrpc.registry.backends")
+UNUSED_WITHOUT_A_CALL = (*SERVER_SIDE, "google.protobuf", "libevrpc.client", "libevrpc.protocols")
+TYPED_CALL = """import libevrpc
+@libevrpc.service
+class Echo:
+    def echo(self, text: str) -> str: ...
+with libevrpc.RpcClient({address!r}) as client:
+    echo = client.proxy(Echo).echo
+    before = set(sys.modules)
+    assert echo("a") == "a"
+    assert not sys.modules.keys() - before, "the call has imported something"
+"""
+
+
+@libevrpc.service
+class Echo:
+    def echo(self, text: str) -> str:
+        return text
+
+
+@pytest.fixture
+def address() -> Iterator[str]:
+    with libevrpc.RpcServer("127.0.0.1:0") as server:
+        server.add_object(Echo())
+        yield server.address
+
+
+def among(modules: set[str], packages: tuple[str, ...]) -> set[str]:
+    """Return the modules that are these packages, or parts of them."""
+    starts = tuple(f"{each}." for each in packages)
+    return {each for each in modules if f"{each}.".startswith(starts)}
+
+
+def modules_of_command(*words: str, status: int = 0) -> set[str]:
+    return modules_of(
+        "from libevrpc.cli.main import main\n"
+        f"try: status = main({words!r})\n"
+        "except SystemExit as exc: status = exc.code\n"
+        f"assert status == {status}"
+    )
+
+
+def test_a_typed_client_imports_only_what_it_uses_and_all_of_it_before_its_call(
+    address: str,
+) -> None:
+    found = modules_of(TYPED_CALL.format(address=address))
+    unused = "libevrpc.call.exceptions.declared", "libevrpc.encoding.typed.models.unset"
+    assert "libevrpc.protocols.prpc.client" in found
+    assert not among(found, (*UNUSED_WITHOUT_A_REGISTRY, *unused))
+
+
+def test_a_client_of_centers_imports_only_its_own_end_of_that_registry() -> None:
+    # A client connects at its first call, so nothing is sent to this address.
+    found = modules_of("import libevrpc; libevrpc.RpcClient('center://127.0.0.1:1').close()")
+    backends = among(found, ("libevrpc.registry.backends",)) - {"libevrpc.registry.backends"}
+    assert {each.split(".")[3] for each in backends} == {"center"}
+    assert not among(found, UNUSED_BY_A_CLIENT)
+
+
+@pytest.mark.parametrize(
+    ("words", "status"), [(["--help"], 0), (["--version"], 0), (["cal"], 2), ([], 2)]
+)
+def test_help_and_usage_errors_import_no_command(words: list[str], status: int) -> None:
+    found = modules_of_command(*words, status=status)
+    assert not among(found, (*UNUSED_WITHOUT_A_CALL, "libevrpc.cli.commands", "libevrpc.config"))
+
+
+@pytest.mark.parametrize(
+    ("words", "unused"),
+    [
+        (["call", "{}", "Echo.echo", "-d", '["a"]'], UNUSED_WITHOUT_A_REGISTRY),
+        (["health", "{}"], (*UNUSED_WITHOUT_A_REGISTRY, "msgspec")),
+        (["list", "{}"], UNUSED_BY_A_CLIENT),
+        (["status", "--help"], UNUSED_BY_A_CLIENT),
+        (["drain", "--help"], ("libevrpc.server",)),
+        (["keygen", "--help"], UNUSED_WITHOUT_A_CALL),
+    ],
+    ids=lambda each: each[0] if isinstance(each, list) else "",
+)
+def test_a_command_imports_only_what_it_uses(
+    address: str, words: list[str], unused: tuple[str, ...]
+) -> None:
+    found = modules_of_command(*(each.format(address) for each in words))
+    assert not among(found, unused)

@@ -9,7 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libevrpc.config.inifile import IniValue, nearest, parse_ini, plain_value, read_ini, unquoted
+from libevrpc.config.inifile import IniValue, parse_ini, read_ini
+from libevrpc.config.quotes import plain_value, unquoted
+from libevrpc.config.spelling import nearest
 from libevrpc.errors import ConfigError
 
 

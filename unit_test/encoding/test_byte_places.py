@@ -7,7 +7,8 @@ from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, Ty
 
 import pytest
 
-from libevrpc.encoding.byte_places import from_base64, places_of, to_base64
+from libevrpc.encoding.base64_text import from_base64, to_base64
+from libevrpc.encoding.byte_places import places_of
 from libevrpc.encoding.protobufs import ContentType, parse_text
 from libevrpc.errors import ProtocolError, RpcError
 from libevrpc.gen.internal_pb2 import DescribeResponse

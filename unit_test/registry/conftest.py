@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from libevrpc.registry import watcher
-from libevrpc.registry.backends.center import adapter as center
+from libevrpc.registry.backends.center import adapter, registrar
 
 
 @pytest.fixture(autouse=True)
 def patient_with_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give `close` enough time to write state files on a busy disk."""
-    for module in (center, watcher):
-        monkeypatch.setattr(module, "_FLUSH_S", 30.0)
+    monkeypatch.setattr(watcher, "_FLUSH_S", 30.0)
+    for module in (adapter, registrar):
+        monkeypatch.setattr(module, "FLUSH_S", 30.0)

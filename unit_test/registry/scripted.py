@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from libevrpc.net.addresses import Endpoint
-from libevrpc.registry.base import Announcement
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.session import RetryDelay
 
 WAIT_S = 10.0

@@ -12,8 +12,8 @@ import pytest
 from libevrpc.balancing.backoff import BackoffPolicy
 from libevrpc.clock import monotonic_s
 from libevrpc.registry import announcer
+from libevrpc.registry.announcement import Announcement, LoadSample
 from libevrpc.registry.announcer import SessionRegistrar
-from libevrpc.registry.base import Announcement, LoadSample
 from libevrpc.registry.session import RegistryError, RetryDelay, SessionLost
 from unit_test.registry.scripted import WAIT_S, ScriptedRegistry, next_step, require_log
 from unit_test.support.rpc import wait_until

@@ -15,8 +15,10 @@ from libevrpc import RpcServer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
-from libevrpc.registry.backends.center.adapter import CenterRegistrar, CenterResolver
-from libevrpc.registry.base import Announcement, LoadSample, open_registrar, open_resolver
+from libevrpc.registry.announcement import Announcement, LoadSample
+from libevrpc.registry.backends.center.adapter import CenterResolver
+from libevrpc.registry.backends.center.registrar import CenterRegistrar
+from libevrpc.registry.base import open_registrar, open_resolver
 from libevrpc.registry.targets import parse_target
 from unit_test.registry.fake_center import FakeCenter, Requests, map_of
 from unit_test.support.net import dead_address

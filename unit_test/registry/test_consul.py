@@ -20,8 +20,9 @@ from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.lars.service import Counters
 from libevrpc.lars.tagged import TaggedServers
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.consul import ConsulAnnounceSession, ConsulWatchSession
-from libevrpc.registry.base import Announcement, open_registrar
+from libevrpc.registry.base import open_registrar
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import Target, parse_target
 from unit_test.registry.contract.harness import Harness, announced, new_service, watched

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from libevrpc.net.addresses import Endpoint
 from libevrpc.registry import record
-from libevrpc.registry.base import Announcement
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.record import (
     decode_list,
     decode_record,

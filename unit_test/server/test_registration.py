@@ -10,7 +10,7 @@ import pytest
 
 from libevrpc import ConfigError, RpcServer
 from libevrpc.config.settings import ServerSettings
-from libevrpc.registry.base import Announcement, LoadSample
+from libevrpc.registry.announcement import Announcement, LoadSample
 from libevrpc.registry.targets import Target, parse_target
 from libevrpc.server.membership import registration
 from libevrpc.server.membership.registration import advertised_address

@@ -20,7 +20,7 @@ from msgspec import NODEFAULT, UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
 from libevrpc.call.contract import Contract, MethodContract
-from libevrpc.call.declared_errors import DeclaredError
+from libevrpc.call.exceptions.declared import DeclaredError
 from libevrpc.call.interface.defaults import concealed, constant
 from libevrpc.call.interface.format import (
     FACTORY,

@@ -17,8 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from libevrpc import CallFuture
-from libevrpc.cli.arguments import add_method_arguments, open_client, positive_count, seconds
+from libevrpc.cli.arguments import add_method_arguments, positive_count, seconds
 from libevrpc.cli.charts import duration, histogram_lines, histogram_svg
+from libevrpc.cli.clients import open_client
 from libevrpc.cli.commands.call import BoundCall, prepare
 from libevrpc.cli.lookup import find_service
 from libevrpc.cli.output import ExitStatus, print_json, print_line

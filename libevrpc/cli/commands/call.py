@@ -18,7 +18,8 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import MethodDescriptor
 
 from libevrpc import CallFuture, ClientController, RpcClient, StreamCall, StubMethod
-from libevrpc.cli.arguments import add_method_arguments, open_client
+from libevrpc.cli.arguments import add_method_arguments
+from libevrpc.cli.clients import open_client
 from libevrpc.cli.descriptions import (
     compiled_service,
     describe,

@@ -18,6 +18,9 @@ from typing import TYPE_CHECKING
 from libevrpc.cli.commands import serve
 from libevrpc.cli.loading import split_target
 from libevrpc.cli.output import ExitStatus
+from libevrpc.config.base import rules_of
+from libevrpc.config.client_settings import ClientSettings
+from libevrpc.config.derived import tls_mode
 from libevrpc.config.loading import (
     CONFIG_VARIABLE,
     PREFIX,
@@ -25,7 +28,7 @@ from libevrpc.config.loading import (
     config_in,
     load_settings,
 )
-from libevrpc.config.settings import ClientSettings, ServerSettings, rules_of, tls_mode
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import UsageError
 from libevrpc.net.addresses import format_address, is_host_name, parse_endpoint
 from libevrpc.net.listener import is_loopback

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 from libevrpc.cli.arguments import add_log_level, start_logging
 from libevrpc.cli.output import ExitStatus
-from libevrpc.config.settings import KINDS, rules_of
+from libevrpc.config.base import rules_of
+from libevrpc.config.kinds import KINDS
 
 if TYPE_CHECKING:
     from libevrpc.lars.service import Service

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from libevrpc.balancing.tags import own_tags
-from libevrpc.cli.arguments import add_client_arguments, add_target, open_client
-from libevrpc.cli.centers import ask_map, services_of, unknown_service
-from libevrpc.cli.descriptions import describe
+from libevrpc.cli.arguments import add_client_arguments, add_target
+from libevrpc.cli.centers import ask_map, services_of
+from libevrpc.cli.clients import open_client
+from libevrpc.cli.descriptions import describe, unknown_service
 from libevrpc.cli.output import ExitStatus, print_json, print_line
 from libevrpc.cli.progress import progress
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState

@@ -17,7 +17,7 @@ from libevrpc import RpcClient
 from libevrpc.cli.arguments import add_log_level, seconds, start_logging
 from libevrpc.cli.output import ExitStatus
 from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.encoding.protobufs import message_class
 from libevrpc.errors import ConfigError, RpcError, StatusCode, UsageError
 from libevrpc.gen.health_pb2 import HealthCheckResponse

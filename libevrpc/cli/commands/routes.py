@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 from libevrpc.cli.arguments import positive_count
 from libevrpc.cli.commands.lars import ROUTES
 from libevrpc.cli.output import ExitStatus, print_json, print_line, print_table
+from libevrpc.config.base import rules_of
+from libevrpc.config.lars_settings import RoutesSettings
 from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import RoutesSettings, rules_of
 from libevrpc.errors import UsageError
 from libevrpc.protocols.lars import codec
 from libevrpc.registry.backends.lars.client import LarsClient

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from libevrpc.cli.arguments import add_log_level, start_logging
 from libevrpc.cli.loading import load_objects
 from libevrpc.cli.output import ExitStatus, print_line
+from libevrpc.config.base import rules_of
 from libevrpc.config.inifile import read_ini
 from libevrpc.config.loading import (
     CONFIG_VARIABLE,
@@ -22,7 +23,7 @@ from libevrpc.config.loading import (
     load_settings,
     parse_value,
 )
-from libevrpc.config.settings import ServerSettings, rules_of
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.system import system
 

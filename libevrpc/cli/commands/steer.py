@@ -6,15 +6,17 @@ import argparse
 from dataclasses import dataclass
 
 from libevrpc import RpcClient
-from libevrpc.cli.arguments import add_client_arguments, client_settings, open_client, seconds
+from libevrpc.call.idle import wait_until_idle
+from libevrpc.cli.arguments import add_client_arguments, seconds
+from libevrpc.cli.clients import client_settings, open_client
 from libevrpc.cli.descriptions import describe
 from libevrpc.cli.output import ExitStatus, print_json, print_line
-from libevrpc.config.settings import ServerSettings, rules_of
+from libevrpc.config.base import rules_of
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 from libevrpc.gen import internal_pb2
 from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
 from libevrpc.registry.targets import parse_target
-from libevrpc.server.membership.steering import wait_until_idle
 
 WAIT_S = 60.0
 ANSWER_MIN_S = 15.0

@@ -12,10 +12,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from libevrpc.cli.arguments import add_client_arguments, client_settings
+from libevrpc.cli.arguments import add_client_arguments
 from libevrpc.cli.centers import OTHERS_S, ask_centers
+from libevrpc.cli.clients import client_settings
 from libevrpc.cli.output import ExitStatus, print_line, status_of_error
-from libevrpc.config.settings import ClientSettings, registry_tls_mode
+from libevrpc.config.client_settings import ClientSettings
+from libevrpc.config.derived import registry_tls_mode
 from libevrpc.errors import ConfigError, Errno, RpcError, UsageError
 from libevrpc.net.addresses import Endpoint, format_address, parse_endpoint
 from libevrpc.net.resolver import resolve

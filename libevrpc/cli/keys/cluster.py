@@ -23,7 +23,7 @@ from libevrpc.cli.keys.roster import (
     read_roster,
 )
 from libevrpc.config.credentials import NOTES
-from libevrpc.config.inifile import nearest
+from libevrpc.config.spelling import nearest
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
 from libevrpc.system import system

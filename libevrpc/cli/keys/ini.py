@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from libevrpc.cli.keys.roster import SERVER_NAME
-from libevrpc.config.inifile import parse_ini, plain_value
+from libevrpc.config.inifile import parse_ini
+from libevrpc.config.kinds import KINDS
 from libevrpc.config.loading import parse_value
 from libevrpc.config.patterns import ANY, patterns_of_service, read_rules
-from libevrpc.config.settings import KINDS
+from libevrpc.config.quotes import plain_value
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
 

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, get_args, get_origin
 import numpy
 from msgpack import ExtType
 
-from libevrpc.encoding.byte_places import from_base64
+from libevrpc.encoding.base64_text import from_base64
 from libevrpc.encoding.hints import UNIONS, Hint, bare, origin_of
 from libevrpc.encoding.typed.other_types import ARRAY_DATA, Plain
 from libevrpc.encoding.values import VALUES_MAX

@@ -43,7 +43,7 @@ _CHANGED = (
 )
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Comparison:
     """Finds the first difference between two values.
 

@@ -32,7 +32,7 @@ from libevrpc.encoding.typed.costs import (
     costs_at,
     costs_of,
 )
-from libevrpc.encoding.typed.models.unset import names_in_mark
+from libevrpc.encoding.typed.models.mark import names_in_mark
 from libevrpc.encoding.typed.other_types import Plain
 from libevrpc.encoding.typed.places import ANYWHERE, Place, place_of, places_in
 from libevrpc.encoding.typed.records import Field, KeyPath, Record

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
-from pathlib import PurePath
 from typing import Any, NamedTuple, TypeVar
 
 from libevrpc.encoding.hints import Hint
@@ -65,18 +65,23 @@ def register_type(
     REGISTERED[kind] = Conversion(sent_as, encode, decode)
 
 
+def _path_class() -> Any:
+    """Return `PurePath`; an empty tuple if the program has not imported it, and so has no paths."""
+    return getattr(sys.modules.get("pathlib"), "PurePath", ())
+
+
 def conversion_of(kind: Hint) -> Conversion | None:
     """Return the conversion of exactly this class, which is registered or is a kind of path."""
     if not isinstance(kind, type):
         return None
-    if kind not in REGISTERED and issubclass(kind, PurePath):
+    if kind not in REGISTERED and issubclass(kind, _path_class()):
         return Conversion(str, str, kind)
     return REGISTERED.get(kind)
 
 
 def conversion_for(value: object) -> Conversion | None:
     """Return the conversion of a value's class, or of the nearest base class that has one."""
-    if not (REGISTERED or isinstance(value, PurePath)):
+    if not (REGISTERED or isinstance(value, _path_class())):
         return None
     for base in type(value).__mro__:
         if base in REGISTERED:

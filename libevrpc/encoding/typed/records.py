@@ -59,7 +59,7 @@ _RECORD_ATTRIBUTES = (
 )
 
 
-@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+@dataclasses.dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Field:
     """One field of a record.
 

@@ -19,7 +19,8 @@ from libevrpc.client.connectivity import Connectivity, State
 from libevrpc.client.method import MethodSpec, bytes_spec, is_idempotent, lists_by_method
 from libevrpc.client.router import Router
 from libevrpc.config import rules
-from libevrpc.config.settings import ClientSettings, tls_mode
+from libevrpc.config.client_settings import ClientSettings
+from libevrpc.config.derived import tls_mode
 from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.grpc.calling.credentials import (

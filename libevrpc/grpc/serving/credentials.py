@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import grpc
 
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.net.certificates import chain_of_pem
 from libevrpc.net.tls import ServerTls, context_of_pem
 from libevrpc.observe.failures import get_logger, log_failure

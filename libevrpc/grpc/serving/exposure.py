@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from libevrpc.config.loading import EDITION_VARIABLE
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.server.connection.adapters import ADAPTERS, named_wires, open_adapters
 

@@ -16,7 +16,7 @@ import grpc
 
 from libevrpc.compat import Rule
 from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.grpc.options import Options
 from libevrpc.grpc.serving.credentials import ServerCredentials

@@ -18,8 +18,9 @@ from typing import Any
 import grpc
 
 from libevrpc.clock import monotonic_s
+from libevrpc.config.derived import tls_mode
 from libevrpc.config.loading import CONFIG_VARIABLE, load_settings
-from libevrpc.config.settings import ServerSettings, tls_mode
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.grpc.installation import log_left_to_grpcio, warn_of_skipped_agents
 from libevrpc.grpc.options import Options, UnservedError, require_real_threads, with_hard_limit

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from libevrpc.config.rules import FRAME_BYTES_MAX, KIB, SPAN_MAX_S
-from libevrpc.config.settings import WORKERS_MAX, ServerSettings
+from libevrpc.config.server_settings import WORKERS_MAX, ServerSettings
 from libevrpc.encoding.compress import compress_type_of
 from libevrpc.grpc.options import RECEIVE_BYTES_MAX, OptionReader, Options
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import grpc
 
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.grpc.options import UnservedError
 from libevrpc.grpc.serving.credentials import ServerCredentials

@@ -70,7 +70,7 @@ _HELLO_PING_ID = 999_999_999
 """A hello needs a positive id of at most nine digits. No call of a new connection has this one."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class _Stream(StreamState):
     """A stream from its offer on.
 

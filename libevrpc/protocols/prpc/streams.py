@@ -57,7 +57,7 @@ RAW_KEY = "raw streams"
 """All raw streams share one queue, with the pings whose replies confirm their last messages."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class StreamState:
     """One stream as its engine has it.
 

@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import json
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
 from libevrpc.clock import monotonic_s
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.credentials import Reloading, read_secrets
-from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import UNIX_PREFIX, Endpoint, format_address
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpAnswer
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.backends.http.adapter import (
     ASK_S,
@@ -25,7 +26,6 @@ from libevrpc.registry.backends.http.adapter import (
     WARNED_MAX,
     HttpLink,
 )
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import announcement_of, endpoint_of
 from libevrpc.registry.session import (
     ConnectionlessSession,
@@ -38,6 +38,9 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.tls import RegistryTls, tls_of
 from libevrpc.registry.watcher import SessionResolver
+
+if TYPE_CHECKING:
+    from libevrpc.config.server_settings import ServerSettings
 
 log = get_logger(__name__)
 

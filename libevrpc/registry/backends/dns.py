@@ -16,13 +16,13 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, dial
 from libevrpc.net.resolver import Lookup
 from libevrpc.registry.session import ConnectionlessSession, RegistryError, RetryDelay
 from libevrpc.registry.state_file import state_folder
-from libevrpc.registry.targets import Target
+from libevrpc.registry.targets import Target, identity_of
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
 
 EVERY_S = 30.0
@@ -49,15 +49,6 @@ def resolver(target: Target, service: str, settings: ClientSettings) -> SessionR
     )
     made.dns_name = identity_of(target, settings)
     return made
-
-
-def identity_of(target: Target, settings: ClientSettings) -> str:
-    """Return the name that all servers of a target have; empty: each has its own address.
-
-    If an address from DNS were checked, whoever answers DNS could choose among all certificates.
-    """
-    by_name = target.scheme == "dns" and settings.tls_dns_identity == "name"
-    return target.endpoints[0].host if by_name else ""
 
 
 class _NamingResolver(SessionResolver):

@@ -23,7 +23,7 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any
 
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.textfile import decode_text
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint, parse_endpoint

@@ -56,7 +56,7 @@ from libevrpc.call.nested import Hop
 from libevrpc.call.scope import SCOPE, CallScope, current_scope
 from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import (
     ERROR_TEXT_BYTES_MAX,
     ORIGIN_CHARS_MAX,

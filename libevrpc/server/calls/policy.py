@@ -13,10 +13,9 @@ from libevrpc.call.interception import Interceptor
 from libevrpc.call.nested import Dependencies
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
-from libevrpc.config.inifile import nearest
 from libevrpc.config.patterns import ANY, SIMILARITY_MIN, patterns_of, read_rules
-from libevrpc.config.settings import ServerSettings
-from libevrpc.config.spelling import similarity
+from libevrpc.config.server_settings import ServerSettings
+from libevrpc.config.spelling import nearest, similarity
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.engine import ANY_METHOD

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.services.methods import MethodEntry

@@ -18,7 +18,7 @@ from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.eventloop import EventLoop

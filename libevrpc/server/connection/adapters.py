@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from libevrpc.clock import monotonic_s
-from libevrpc.config.inifile import nearest
+from libevrpc.config.spelling import nearest
 from libevrpc.errors import ConfigError
 from libevrpc.net.transport import reset_at_end
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import astuple
 from typing import Any
 
+from libevrpc.call.idle import wait_until_idle
 from libevrpc.config.loading import adjusted
 from libevrpc.errors import ConfigError
 from libevrpc.gen.internal_pb2 import SteerRequest
@@ -14,7 +15,7 @@ from libevrpc.net.listener import is_loopback
 from libevrpc.server.calls.call import running_call
 from libevrpc.server.membership.readiness import NOT_REGISTERED, Readiness, ReadyCheck
 from libevrpc.server.membership.registration import NewDigests, Registration, Standing
-from libevrpc.server.membership.steering import Overrides, SteeredServer, Steering, wait_until_idle
+from libevrpc.server.membership.steering import Overrides, SteeredServer, Steering
 from libevrpc.server.monitoring.totals import Totals
 from libevrpc.server.monitoring.watch import StuckWatch
 from libevrpc.server.ports import Ports, Sockets, bound_addresses, bound_host

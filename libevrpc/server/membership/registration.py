@@ -9,11 +9,13 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
 from libevrpc.balancing.tags import FIXED_WEIGHT, share_tag
-from libevrpc.config.settings import ServerSettings, spelled_tags
+from libevrpc.config.rules import spelled_tags
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.net.resolver import resolve
-from libevrpc.registry.base import Announcement, LoadSample, Registrar, open_registrar
+from libevrpc.registry.announcement import Announcement, LoadSample
+from libevrpc.registry.base import Registrar, open_registrar
 from libevrpc.registry.targets import Target, parse_targets
 from libevrpc.server.monitoring.statistics import LoadSampler, ServerStatistics
 from libevrpc.server.monitoring.totals import Totals

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.loading import adjusted
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError, RpcError, StatusCode
 from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
 from libevrpc.observe.oneline import one_line
@@ -28,8 +28,6 @@ log = logging.getLogger(__name__)
 FORMAT = 1
 """First element of the stored record, a msgpack array; the fields of `Overrides` follow."""
 KIND = "steering"
-QUIET_S = 1.0
-"""A drained server counts as idle once it has had no call for this long."""
 _LOOK_UP_S = 3.0
 _CHECK_S = 0.05
 _FORCE = "; --force (force=True) drains it all the same"
@@ -203,32 +201,6 @@ class Steering:
     def after_fork(self) -> None:
         """Replace the lock in a forked child: its holder may be in the parent."""
         self._lock = threading.Lock()
-
-
-def wait_until_idle(
-    read: Callable[[], tuple[int, int]], within_s: float, quiet_s: float = QUIET_S
-) -> bool:
-    """Wait until no call runs and none has come for `quiet_s`; return False after `within_s`.
-
-    Args:
-        read: returns the unfinished calls, and all calls so far.
-        within_s: longest wait.
-        quiet_s: enough for clients to learn of a change from a registry that notifies them.
-    """
-    until_s = monotonic_s() + within_s
-    seen = -1
-    seen_s = 0.0
-    while True:
-        unfinished, calls = read()
-        now_s = monotonic_s()
-        if calls != seen:
-            seen = calls
-            seen_s = now_s
-        if not unfinished and now_s - seen_s >= min(quiet_s, within_s / 2):
-            return True
-        if now_s >= until_s:
-            return False
-        threading.Event().wait(_CHECK_S)
 
 
 def _changed(overrides: Overrides, request: SteerRequest) -> Overrides:

@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import quote
 
 from libevrpc.call.contract import Contract, MethodContract
-from libevrpc.call.declared_errors import FIELDS_KEY, NAME_KEY
+from libevrpc.call.exceptions.keys import FIELDS_KEY, NAME_KEY
 from libevrpc.encoding.typed.client_generators import COMPONENTS, keep_fields_optional
 from libevrpc.encoding.typed.definitions import own_doc
 from libevrpc.encoding.typed.json_schemas import schemas_of

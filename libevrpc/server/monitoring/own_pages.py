@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.observe.metrics import Family, families_of
 from libevrpc.protocols.http.pages import MonitorPage, Pages
 from libevrpc.server.membership.registration import Standing

@@ -21,7 +21,7 @@ from typing import Any
 
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.usage import Usage, UsageMeter
-from libevrpc.registry.base import LoadSample
+from libevrpc.registry.announcement import LoadSample
 from libevrpc.server.monitoring.totals import ServiceMeter, Totals
 from libevrpc.server.services.handler_times import MethodStatistics, advised_workers, merged
 

@@ -16,7 +16,7 @@ from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from libevrpc.clock import monotonic_s
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.server_settings import ServerSettings
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
 from libevrpc.observe.failures import get_logger

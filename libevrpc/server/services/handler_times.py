@@ -12,7 +12,7 @@ from time import process_time, thread_time
 from typing import Any
 
 from libevrpc.clock import monotonic_s
-from libevrpc.config.settings import WORKERS_MAX
+from libevrpc.config.server_settings import WORKERS_MAX
 
 SAMPLE_EVERY_S = 0.01
 """Shortest time between two measured runs of a method: a measurement is four system calls."""

@@ -18,7 +18,7 @@ from google.protobuf.descriptor import MethodDescriptor
 
 from libevrpc.call.hooks import hook_kind
 from libevrpc.compat import Rule
-from libevrpc.config.inifile import nearest
+from libevrpc.config.spelling import nearest
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import Errno, UsageError, with_article
 from libevrpc.protocols.engine import NotServedError

@@ -17,8 +17,7 @@ from libevrpc.call.interception import is_async, is_generator
 from libevrpc.call.scope import confined_to_thread
 from libevrpc.call.service import services_in
 from libevrpc.compat import Rule
-from libevrpc.config.inifile import nearest
-from libevrpc.config.spelling import closest
+from libevrpc.config.spelling import closest, nearest
 from libevrpc.encoding.hints import (
     UnreadableHintError,
     hint_of,

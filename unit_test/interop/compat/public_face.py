@@ -298,13 +298,16 @@ def flags() -> Iterator[tuple[str, Entry]]:
         yield from flags_of(program, parser_of(program))
 
 
-def parser_of(program: str) -> argparse.ArgumentParser:
-    """Run a program until it reads its command line."""
+def parser_of(program: str, *words: str) -> argparse.ArgumentParser:
+    """Run a program with these arguments until it reads its command line."""
 
     def stop(parser: argparse.ArgumentParser, *_: object) -> None:
         raise ParserFoundError(parser)
 
-    with mock.patch.object(argparse.ArgumentParser, "parse_args", stop):
+    with (
+        mock.patch.object(argparse.ArgumentParser, "parse_args", stop),
+        mock.patch.object(sys, "argv", [program, *words]),
+    ):
         try:
             run_program(program)
         except ParserFoundError as found:
@@ -323,13 +326,22 @@ def run_program(program: str) -> None:
             runpy.run_path(program, run_name="__main__")
 
 
+def _commands_of(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+    actions = parser._actions  # noqa: SLF001 - nothing public lists them
+    kind = argparse._SubParsersAction  # noqa: SLF001
+    return next(each.choices for each in actions if isinstance(each, kind))
+
+
 def flags_of(program: str, parser: argparse.ArgumentParser) -> Iterator[tuple[str, Entry]]:
     """Yield a parser's options by name, its other arguments by their order."""
     order = 0
     for action in parser._actions:  # noqa: SLF001 - nothing public lists them
         if isinstance(action, argparse._SubParsersAction):  # noqa: SLF001
             for name, each in action.choices.items():
-                yield from flags_of(f"{program} {name}", each)
+                # This program adds only the arguments of the command that it is given.
+                is_added_late = program == "libevrpc" and name != "center"
+                own = _commands_of(parser_of(program, name))[name] if is_added_late else each
+                yield from flags_of(f"{program} {name}", own)
         # `--help` is everywhere, and the reloader's flag is not for users.
         elif action.default is not argparse.SUPPRESS and action.dest != "reloader_fd":
             order += not action.option_strings

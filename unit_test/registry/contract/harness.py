@@ -29,14 +29,8 @@ from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.net.addresses import Endpoint
-from libevrpc.registry.base import (
-    Announcement,
-    LoadSample,
-    Registrar,
-    Resolver,
-    open_registrar,
-    open_resolver,
-)
+from libevrpc.registry.announcement import Announcement, LoadSample
+from libevrpc.registry.base import Registrar, Resolver, open_registrar, open_resolver
 from libevrpc.registry.targets import Target, parse_target
 from unit_test.registry.contract import announce_process
 

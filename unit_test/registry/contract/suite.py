@@ -12,7 +12,7 @@ import pytest
 from libevrpc import RpcClient, RpcError, RpcServer
 from libevrpc.balancing.tags import share_of
 from libevrpc.clock import monotonic_s
-from libevrpc.registry.base import Announcement
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.watcher import WatchPolicy
 from unit_test.registry.contract.harness import (
     WAIT_S,

@@ -12,13 +12,14 @@ import pytest
 from launch.etcd import EtcdCluster
 
 from libevrpc.config.settings import ServerSettings
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.etcd.adapter import (
     EtcdAnnounceSession,
     EtcdWatchSession,
     options_of,
 )
 from libevrpc.registry.backends.etcd.gateway import EtcdGateway
-from libevrpc.registry.base import Announcement, open_registrar
+from libevrpc.registry.base import open_registrar
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import Target
 from unit_test.registry.contract.harness import load

@@ -15,6 +15,7 @@ import pytest
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError
 from libevrpc.protocols.http.messages import HttpLimits
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.etcd import adapter as etcd_module
 from libevrpc.registry.backends.etcd import gateway as etcd_gateway
 from libevrpc.registry.backends.etcd.adapter import (
@@ -23,7 +24,6 @@ from libevrpc.registry.backends.etcd.adapter import (
     options_of,
 )
 from libevrpc.registry.backends.etcd.gateway import EtcdGateway, RefusedError, credentials_of
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError, SessionLost
 from unit_test.registry.etcd.relay import target_for
 from unit_test.support.peers import Peers, reset

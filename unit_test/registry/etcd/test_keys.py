@@ -9,9 +9,9 @@ import pytest
 from launch.etcd import EtcdCluster
 
 from libevrpc.net.addresses import parse_endpoint
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.etcd import adapter as etcd_module
 from libevrpc.registry.backends.etcd.adapter import EtcdAnnounceSession
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError, SessionLost
 from unit_test.registry.contract.harness import new_service, watched
 from unit_test.registry.contract.test_contract_etcd import EtcdHarness

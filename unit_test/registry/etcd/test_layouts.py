@@ -4,6 +4,7 @@ import pytest
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.etcd.adapter import (
     KEYS_MAX,
     OwnLayout,
@@ -13,7 +14,6 @@ from libevrpc.registry.backends.etcd.adapter import (
     registrar,
 )
 from libevrpc.registry.backends.etcd.gateway import credentials_of
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import parse_target
 

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.etcd.adapter import (
     EtcdAnnounceSession,
     EtcdWatchSession,
     options_of,
 )
 from libevrpc.registry.backends.etcd.gateway import EtcdGateway, RefusedError
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError, SessionLost
 from libevrpc.registry.targets import Target
 from unit_test.registry.etcd.relay import target_for

@@ -13,6 +13,7 @@ import pytest
 from libevrpc.clock import monotonic_s
 from libevrpc.net.addresses import parse_endpoint
 from libevrpc.protocols.http.messages import HttpAnswer
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.http import adapter as http
 from libevrpc.registry.backends.http.adapter import (
     ASK_S,
@@ -20,7 +21,6 @@ from libevrpc.registry.backends.http.adapter import (
     HttpLink,
     HttpWatchSession,
 )
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError, RetryDelay
 from libevrpc.registry.targets import parse_target
 from unit_test.registry.http.conftest import Registry

@@ -18,12 +18,13 @@ from msgspec import structs
 
 from libevrpc.config.credentials import write_secret
 from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.etcd import adapter
 from libevrpc.registry.backends.etcd import gateway as etcd_gateway
 from libevrpc.registry.backends.etcd.adapter import EtcdAnnounceSession, EtcdWatchSession
 from libevrpc.registry.backends.etcd.gateway import EtcdGateway, RefusedError
 from libevrpc.registry.backends.etcd.messages import range_of, read_answer
-from libevrpc.registry.base import Announcement, open_registrar
+from libevrpc.registry.base import open_registrar
 from libevrpc.registry.session import EntryRefusedError, RegistryError, SessionLost
 from libevrpc.registry.targets import Target, parse_target
 from libevrpc.registry.tls import RegistryTls, tls_of

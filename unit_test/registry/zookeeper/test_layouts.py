@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.zookeeper.adapter import (
     NODES_MAX,
     Location,
@@ -20,7 +21,6 @@ from libevrpc.registry.backends.zookeeper.adapter import (
     layout_of,
     options_of,
 )
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import parse_target
 

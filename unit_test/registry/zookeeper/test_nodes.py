@@ -10,8 +10,8 @@ import pytest
 from kazoo.security import OPEN_ACL_UNSAFE
 from launch.zookeeper import ZooKeeperCluster
 
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.zookeeper.session import SharedSession
-from libevrpc.registry.base import Announcement
 from unit_test.registry.zookeeper.tree import (
     addresses,
     announcing,

@@ -11,6 +11,7 @@ from kazoo.client import KazooClient
 from kazoo.security import CREATOR_ALL_ACL, READ_ACL_UNSAFE
 from launch.zookeeper import ZooKeeperCluster
 
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.zookeeper import session as zookeeper_session
 from libevrpc.registry.backends.zookeeper.adapter import options_of
 from libevrpc.registry.backends.zookeeper.session import (
@@ -18,7 +19,6 @@ from libevrpc.registry.backends.zookeeper.session import (
     acquire_session,
     release_session,
 )
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError
 from unit_test.registry.zookeeper.tree import (
     SHORT_S,

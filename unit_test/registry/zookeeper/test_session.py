@@ -15,6 +15,7 @@ from launch.zookeeper import ZooKeeperCluster
 
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.zookeeper.adapter import (
     ZooKeeperAnnounceSession,
     ZooKeeperWatchSession,
@@ -22,7 +23,6 @@ from libevrpc.registry.backends.zookeeper.adapter import (
     resolver,
 )
 from libevrpc.registry.backends.zookeeper.session import SharedSession
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError
 from unit_test.registry.zookeeper.tree import (
     SHORT_S,

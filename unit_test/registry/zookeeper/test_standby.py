@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from launch.zookeeper import ZooKeeperCluster
 
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.zookeeper.session import SharedSession
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import encode_record
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import Target

@@ -16,6 +16,7 @@ from kazoo.client import KazooClient
 
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.clock import monotonic_s
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.backends.zookeeper.adapter import (
     ZooKeeperAnnounceSession,
     ZooKeeperWatchSession,
@@ -26,7 +27,6 @@ from libevrpc.registry.backends.zookeeper.session import (
     acquire_session,
     release_session,
 )
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.targets import Target, parse_target
 from unit_test.support.peers import read_to_end
 from unit_test.support.rpc import WAIT_S, wait_until

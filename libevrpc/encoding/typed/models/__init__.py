@@ -1,5 +1,6 @@
 """The parts of typed values that Pydantic reads and writes. Imported only where a hint needs it.
 
+The exception is mark.py, which needs no Pydantic.
 `Adapter` (adapter.py) is the entrance. It passes each job on:
 
     write an argument   arguments.py, which tries dumping.py and then fields.py; in edition 0.4 both

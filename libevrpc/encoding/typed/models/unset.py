@@ -29,19 +29,20 @@ from enum import Enum
 from functools import lru_cache
 from typing import Final
 
+from pydantic_core import to_jsonable_python
+
 from libevrpc.encoding.typed.contents import found_at, held, is_iterator
+from libevrpc.encoding.typed.models.mark import MARK_KEY, names_in_mark
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value, is_model
 from libevrpc.encoding.typed.places import Place, places_in
 from libevrpc.encoding.typed.problems import UnfitError
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, literals_of, record_of
 
-_KEY: Final = "**unset"
-MARK: Final = _KEY.encode()
+MARK: Final = MARK_KEY.encode()
 """A message without these bytes has no mark."""
 MAY_DROP: Final = "?"
 _DIGEST_BYTES = 6
 _CONTAINERS = frozenset({dict, list})
-_TEXT = frozenset({str})
 _NO_DEFAULT = None, object()
 _NO_MARK: tuple[dict[Plain, Plain], list[str]] = {}, [""]
 
@@ -61,7 +62,7 @@ def marked(data: dict[str, Plain], unset: list[str]) -> dict[str, Plain]:
     if not unset or not data:
         return data
     first_key = next(iter(data))
-    return {_RepeatedKey(first_key): {_KEY: unset}, **data}
+    return {_RepeatedKey(first_key): {MARK_KEY: unset}, **data}
 
 
 @lru_cache(maxsize=KEPT_MAX)
@@ -80,8 +81,6 @@ def _stated(name: str, default: Value) -> str:
 
 def _comparable(value: Value) -> Plain:
     """Return a default in JSON's types, alike in every process and for equal numbers."""
-    from pydantic_core import to_jsonable_python  # estimate.py imports this module without Pydantic
-
     value = _by_value(value)
     if isinstance(value, Decimal | float):
         return int(value) if float(value).is_integer() else float(value)
@@ -107,18 +106,6 @@ def _comparable(value: Value) -> Plain:
 
 def _by_value(value: Value) -> Value:
     return value.value if isinstance(value, Enum) else value
-
-
-def names_in_mark(pairs: list[tuple[Plain, Plain]]) -> list[str]:
-    """Return the names in the mark with which the pairs of a received map begin, if they do."""
-    if len(pairs) < 2:
-        return []
-    key, mark = pairs[0]
-    if type(mark) is dict and len(mark) == 1 and key == pairs[1][0]:
-        names = mark.get(_KEY)
-        if type(names) is list and _TEXT.issuperset(map(type, names)):
-            return names
-    return []
 
 
 class Marks:

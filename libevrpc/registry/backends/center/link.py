@@ -8,7 +8,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError
 
@@ -16,7 +16,7 @@ from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
-from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.errors import ConfigError, Errno, StatusCode, status_of
 from libevrpc.gen import center_pb2
 from libevrpc.net.addresses import parse_endpoint
@@ -25,6 +25,9 @@ from libevrpc.net.dialer import DialOptions, Outcome, Secure, dial_in_background
 from libevrpc.net.inbox import Inbox
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.prpc.codec import encode_request
+
+if TYPE_CHECKING:
+    from libevrpc.config.server_settings import ServerSettings
 
 SERVICE = center_pb2.DESCRIPTOR.services_by_name["Center"].full_name
 CALLS_MAX = 64
@@ -51,7 +54,7 @@ def timeouts_of(settings: ServerSettings | ClientSettings) -> LinkTimeouts:
 
     A client's can only lengthen them, since its centers may be further away than its servers.
     """
-    if isinstance(settings, ServerSettings):
+    if not isinstance(settings, ClientSettings):
         timeout_s = settings.report_timeout_s
         return LinkTimeouts(timeout_s, timeout_s / 2, timeout_s)
     least = LinkTimeouts()

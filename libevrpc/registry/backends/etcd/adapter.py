@@ -31,13 +31,14 @@ import math
 import selectors
 import socket
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from libevrpc.clock import monotonic_s
-from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import UNIX_PREFIX, Endpoint, parse_endpoint
 from libevrpc.observe.failures import get_logger
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.backends.etcd.gateway import (
     NOT_FOUND,
@@ -56,7 +57,6 @@ from libevrpc.registry.backends.etcd.messages import (
     end_of,
     range_of,
 )
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
 from libevrpc.registry.session import (
     EntryRefusedError,
@@ -69,6 +69,9 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.tls import RegistryTls, tls_of
 from libevrpc.registry.watcher import SessionResolver
+
+if TYPE_CHECKING:
+    from libevrpc.config.server_settings import ServerSettings
 
 log = get_logger(__name__)
 

@@ -11,16 +11,18 @@ import itertools
 import secrets
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from libevrpc.clock import monotonic_s
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.credentials import Reloading, ShownToken
-from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, ProtocolError
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.http.messages import HttpAnswer, HttpLimits
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.backends.http.table import (
     DIALECTS,
@@ -31,7 +33,6 @@ from libevrpc.registry.backends.http.table import (
     ListedServer,
     read_list,
 )
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.http_client import (
     ConnectionLostError,
     HttpClient,
@@ -53,6 +54,9 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.tls import ADD_TLS, MAY_NEED_TLS, RegistryTls, tls_of
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
+
+if TYPE_CHECKING:
+    from libevrpc.config.server_settings import ServerSettings
 
 log = get_logger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.balancers import LarsBalancer
 from libevrpc.balancing.breaker import BreakerPolicy
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint, format_address
 from libevrpc.protocols.lars.codec import Module, parse_module

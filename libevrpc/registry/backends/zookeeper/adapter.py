@@ -31,15 +31,16 @@ import contextlib
 import ipaddress
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 from urllib.parse import quote, unquote
 
 from libevrpc.clock import monotonic_s
-from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
+from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.backends.zookeeper.session import (
     Node,
@@ -49,13 +50,15 @@ from libevrpc.registry.backends.zookeeper.session import (
     credentials_of,
     release_session,
 )
-from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
 from libevrpc.registry.session import EntryRefusedError, RegistryError, RetryDelay, attempt_all
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.tls import RegistryTls, tls_of
 from libevrpc.registry.watcher import ENDPOINTS_MAX, SessionResolver
+
+if TYPE_CHECKING:
+    from libevrpc.config.server_settings import ServerSettings
 
 log = get_logger(__name__)
 

@@ -1,0 +1,211 @@
+"""The settings of a client."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from libevrpc.config import rules
+from libevrpc.config.base import Settings
+from libevrpc.config.rules import BODY_BYTES_LEAST, KIB, MIB, require, spelled_tags
+
+WIRE_NAMES = (
+    "prpc",
+    "mprpc",
+    "mprpc-be",
+    "tinyrpc",
+    "tinyrpc-http",
+    "geerpc",
+    "geerpc-http",
+    "grpc",
+)
+"""The protocols of the client."""
+
+CODEC_NAMES = ("gob", "json", "msgpack")
+"""How bodies are written in the protocols of TinyRPC and gee-rpc."""
+
+BALANCER_NAMES = ("p2c", "round_robin", "random", "weighted", "vnode", "lars")
+"""The built-in balancers; a program may pass a class of its own instead."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClientSettings(Settings):
+    """Settings of one `RpcClient`: section `[client]`, variables `LIBEVRPC_CLIENT_*`."""
+
+    SECTION: ClassVar[str] = "client"
+
+    wire: str = rules.setting(
+        "prpc", "protocol in which the client calls its servers", choices=WIRE_NAMES
+    )
+    timeout_s: float = rules.span(5.0, "default timeout of a unary call, including its retries")
+    stream_timeout_s: float = rules.span(3600.0, "default timeout of a whole streaming call")
+    pass_deadline: bool = rules.setting(
+        True, "let calls made by a handler inherit the deadline of the incoming call"
+    )
+    pass_metadata: tuple[str, ...] = rules.setting(
+        (), "metadata keys that calls made by a handler copy from the incoming call"
+    )
+    connect_timeout_s: float = rules.span(
+        1.0,
+        "timeout for connecting, shared by all addresses of a host name. A center may take twice"
+        " as long to answer, up to half of `timeout_s`, and at least 2 s",
+    )
+    resolve_timeout_s: float = rules.span(2.0, "timeout for resolving a host name")
+    retries_max: int = rules.count(
+        3,
+        "maximum number of retries of one call. Retries go to other servers if there are any",
+        0,
+        100,
+    )
+    retry_budget_percent: float = rules.setting(
+        20.0,
+        "retries allowed as a percentage of recent calls, in addition to ten per second. Calls"
+        " that reached no server, or that a stopping server refused, are retried outside this"
+        " budget. With 0, only those calls are retried",
+        0.0,
+        100.0,
+    )
+    hedge_after_s: float = rules.span(
+        0.0,
+        "time after which an unanswered idempotent call is also sent to a second server. 0 turns"
+        " hedging off",
+        0.0,
+    )
+    hedge_percent: float = rules.setting(
+        10.0, "maximum percentage of eligible calls that are hedged", 0.0, 100.0
+    )
+    eject_outliers: bool = rules.setting(
+        True, "send only probe calls to a server that fails more often or is slower than the others"
+    )
+    balancer: str = rules.setting(
+        "p2c", "algorithm that chooses the server for each call", choices=BALANCER_NAMES
+    )
+    prefer_tags: tuple[str, ...] = rules.setting(
+        (),
+        "tags of the preferred servers, most important first, as in `zone=a, region=eu`. Other"
+        " servers are called only while no preferred server is usable",
+    )
+    set_aside_min_s: float = rules.span(
+        0.1,
+        "how long the client avoids a failing server at first. The time doubles if the server"
+        " keeps failing",
+    )
+    set_aside_max_s: float = rules.span(
+        30.0, "maximum time for which the client avoids a failing server before trying it again"
+    )
+    pull_min_s: float = rules.span(
+        30.0, "minimum interval between periodic requests for the cluster map"
+    )
+    pull_max_s: float = rules.span(
+        60.0, "maximum interval between periodic requests for the cluster map"
+    )
+    long_poll: bool = rules.setting(
+        True,
+        "keep a request open at a center to learn of changes at once, in addition to the periodic"
+        " requests",
+    )
+    body_bytes_max: int = rules.size(64 * MIB, "maximum size of a message body", BODY_BYTES_LEAST)
+    header_bytes_max: int = rules.size(64 * KIB, "maximum size of a message header")
+    inflated_bytes_max: int = rules.size(64 * MIB, "maximum size of a body after decompression")
+    keep_freed_bytes: int = rules.keep_freed()
+    calls_per_connection_max: int = rules.count(
+        1024,
+        "maximum number of calls in flight on one connection. Further calls fail with"
+        " RESOURCE_EXHAUSTED (2004). In edition 0.4, blocking and awaited calls wait instead",
+    )
+    unsent_bytes_max: int = rules.size(
+        64 * MIB,
+        "maximum size of the requests waiting to be sent on one connection. Further blocking and"
+        " awaited calls wait. Futures and one-way calls fail with RESOURCE_EXHAUSTED (1011)",
+    )
+    compress: str = rules.setting(
+        "none",
+        "compression of requests. PRPC supports all choices, gRPC all but `snappy`, and other"
+        " protocols only `none`",
+        choices=("none", "gzip", "zlib", "snappy"),
+    )
+    checksum: bool = rules.setting(False, "send a CRC-32C with each request (PRPC only)")
+    log_calls: bool = rules.setting(
+        False, "log a line for each request and each reply (logger libevrpc.calls.client)"
+    )
+    codec: str = rules.setting(
+        "gob", "encoding of messages in the protocols of TinyRPC and gee-rpc", choices=CODEC_NAMES
+    )
+    handle_timeout_s: float = rules.span(
+        0.0,
+        "how long a TinyRPC or gee-rpc server may work on a call. The client sends this value"
+        " when it connects. 0 means no limit",
+        0.0,
+    )
+    state_dir: str = rules.setting(
+        "", "folder for data that survives a restart. If empty, the user's state folder is used"
+    )
+    token_file: str = rules.token_file("sent to every server and center that is called")
+    tls: str = rules.setting(
+        "auto",
+        "whether to use TLS. `auto` requires TLS once a TLS file or `tls_server_name` is set",
+        choices=("auto", "off", "required"),
+    )
+    tls_ca_file: str = rules.setting(
+        "",
+        "PEM file of the CAs that issue the servers' certificates. If empty, the system's CAs are"
+        " trusted",
+    )
+    tls_cert_file: str = rules.tls_cert_file()
+    tls_key_file: str = rules.tls_key_file()
+    tls_server_name: str = rules.setting(
+        "",
+        "name expected in the servers' certificates. If empty, it is the host that the client"
+        " connects to",
+    )
+    registry_tls: str = rules.registry_tls()
+    stream_buffer_bytes_max: int = rules.stream_buffer()
+    tls_dns_identity: str = rules.setting(
+        "name",
+        "what the certificates of a `dns://` target must contain. `name` is the name in the"
+        " target. `address` is the address that DNS returned, which lets DNS choose the identity",
+        choices=("name", "address"),
+    )
+    even_keys: bool = rules.setting(
+        False,
+        "spread the keys of calls evenly by weight where no center assigns them. It sends most keys"
+        " to other servers, so all clients of a service need the same value",
+    )
+    eager_requests: bool = rules.setting(
+        False,
+        "send requests over PRPC as early as gRPC does. Later calls then pass the long request of a"
+        " future or an awaited call, and a stream takes messages before the server has accepted it."
+        " Edition 0.4 turns it on",
+    )
+    spread_processes: bool = rules.setting(
+        False,
+        "ask each listed server for its processes, and spread the calls over their own ports"
+        " (PRPC only). Otherwise, the shared port of a server leads to one process",
+    )
+    decoded_bytes_max: int = rules.decoded_bytes()
+    edition: str = rules.edition()
+
+    def check_together(self) -> None:
+        """See `Settings.check_together`. Not for users."""
+        for low, high in (
+            ("set_aside_min_s", "set_aside_max_s"),
+            ("pull_min_s", "pull_max_s"),
+        ):
+            require(
+                getattr(self, low) <= getattr(self, high),
+                f"{low} = {getattr(self, low)}: must be at most {high} ({getattr(self, high)})",
+                low,
+                high,
+            )
+        for tag in self.prefer_tags:
+            right = spelled_tags(tag)
+            text = f"prefer_tags: {tag!r} is not one tag; write {right or 'zone=a'}"
+            require(bool(tag) and tag == right, text, "prefer_tags")
+        text = f"spread_processes: only wire = prpc can ask for processes, not {self.wire}"
+        require(self.wire == "prpc" or not self.spread_processes, text, "spread_processes", "wire")
+        plain = self.compress == "none" and not self.checksum
+        text = f"wire = {self.wire}: only prpc has room for compress and checksum"
+        if self.wire == "grpc":
+            plain = self.compress != "snappy" and not self.checksum
+            text = "wire = grpc: has neither snappy nor a checksum"
+        require(plain or self.wire == "prpc", text, "wire", "compress", "checksum")

@@ -1,0 +1,40 @@
+"""Values that follow from the settings of servers, clients and centers alike."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from libevrpc.config.base import Settings
+    from libevrpc.config.center_settings import CenterSettings
+    from libevrpc.config.client_settings import ClientSettings
+    from libevrpc.config.server_settings import ServerSettings
+
+
+def requested_keep_bytes(settings: ServerSettings | ClientSettings) -> int | None:
+    """Return `keep_freed_bytes` if the user has set it, even to its default; otherwise None."""
+    if "keep_freed_bytes" in settings.given_names():
+        return settings.keep_freed_bytes
+    return None
+
+
+def is_set_by_user(settings: Settings, name: str) -> bool:
+    """Return True if a setting was given, even its default, or has another value."""
+    default = next(each.default for each in dataclasses.fields(settings) if each.name == name)
+    return name in settings.given_names() or getattr(settings, name) != default
+
+
+def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:
+    """Return the setting `tls`, with `auto` decided."""
+    if settings.tls != "auto":
+        return settings.tls
+    asks = getattr(settings, "tls_client_cert", "") in ("required", "optional")
+    files = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
+    return "required" if any((*files, getattr(settings, "tls_server_name", ""), asks)) else "off"
+
+
+def registry_tls_mode(settings: ServerSettings | ClientSettings) -> str:
+    """Return `required` or `off`: the setting `tls` for the connections to centers."""
+    mode = tls_mode(settings) if settings.registry_tls == "auto" else settings.registry_tls
+    return "required" if mode == "required" else "off"

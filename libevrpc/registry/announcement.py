@@ -1,0 +1,71 @@
+"""What a server passes to its registries."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from libevrpc.cluster.usage import RecentCalls, Usage
+
+
+@dataclass(frozen=True, slots=True)
+class Announcement:
+    """What a server publishes about itself. Immutable, any thread.
+
+    Attributes:
+        address: the address that clients dial.
+        services: full names of the services, sorted.
+        weight: the server's share of the load, relative to other servers.
+        tags: labels that clients may choose servers by.
+        limit: most calls that one client may have in flight here; 0: unlimited.
+        methods: the services' methods as ``pkg.Service/Method``, sorted; for registries with one
+            entry per method.
+        drained: clients call the server only if they have no other one.
+        ready: if False, clients do not find the server.
+    """
+
+    address: str
+    services: tuple[str, ...]
+    weight: float = 1.0
+    tags: tuple[str, ...] = ()
+    limit: int = 0
+    methods: tuple[str, ...] = ()
+    drained: bool = False
+    ready: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class LoadSample:
+    """How busy a server is.
+
+    Attributes:
+        utilisation: 0..1 since the previous sample: the highest use of CPU, workers or a loop,
+            raised where other programs keep the host busy.
+        cpu: 0..1 of the processors that this process can use: one under the GIL.
+        memory_bytes: resident memory.
+        in_flight: calls that were accepted and not answered yet.
+        qps: calls per second since the previous sample.
+        connections: open connections.
+        host_load: 0..1 of the processors that this process could use: the part that other programs
+            take.
+        service_rates: calls and errors per second, by service.
+        usage: what the server's weight is computed from, or None until it has been measured.
+        waiting: calls that wait for a worker, or None if that is unknown.
+        recent_calls: the calls of the last minute, by service.
+        unfinished: see `ServerStatistics`; None if that is unknown.
+        digest: an encoded `Digest`, for centers only.
+    """
+
+    utilisation: float
+    cpu: float
+    memory_bytes: int
+    in_flight: int
+    qps: float
+    connections: int
+    host_load: float = 0.0
+    service_rates: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    usage: Usage | None = None
+    waiting: int | None = None
+    recent_calls: Mapping[str, RecentCalls] = field(default_factory=dict)
+    unfinished: int | None = None
+    digest: bytes = b""

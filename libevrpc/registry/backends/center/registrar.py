@@ -1,0 +1,270 @@
+"""The server's end of the `center://` registry: it reports to the centers."""
+
+from __future__ import annotations
+
+import random
+import secrets
+import threading
+from collections.abc import Callable, Sequence
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, assert_never
+
+from libevrpc.balancing.tags import NOT_READY
+from libevrpc.clock import monotonic_s
+from libevrpc.cluster.centers import CenterList, Failed, Note, PersistRecord
+from libevrpc.cluster.clustermap import NAMES_BYTES_MAX, tags_with_limit
+from libevrpc.cluster.reporting import (
+    AskPlaces,
+    GoodbyeDone,
+    Registered,
+    ReportAction,
+    ReportAnswer,
+    Reporter,
+    ReportPolicy,
+    SendGoodbye,
+    SendReport,
+    Unregistered,
+    report_answer,
+)
+from libevrpc.cluster.usage import RecentCalls
+from libevrpc.gen import center_pb2
+from libevrpc.observe.oneline import one_line
+from libevrpc.registry.backends.center.link import AuthErrorText
+from libevrpc.registry.backends.center.thread import FLUSH_S, CenterThread, addresses_of, log
+from libevrpc.registry.state_file import StateFile, fixed_address, state_folder
+from libevrpc.registry.targets import Target
+
+if TYPE_CHECKING:
+    from libevrpc.config.server_settings import ServerSettings
+    from libevrpc.registry.announcement import Announcement, LoadSample
+
+
+class CenterRegistrar(CenterThread):
+    """Reports one server to its centers. See `Registrar`.
+
+    Args:
+        target: the centers.
+        settings: report period, state folder, token.
+    """
+
+    def __init__(self, target: Target, settings: ServerSettings) -> None:
+        super().__init__("libevrpc-report", settings)
+        self._centers = addresses_of(target)
+        self._settings = settings
+        self._session = secrets.token_hex(8)
+        self._announcement: Announcement | None = None
+        self._sample: Callable[[], LoadSample] | None = None
+        self._reporter: Reporter | None = None
+        self._file: StateFile | None = None
+        self._left = threading.Event()
+        self._goodbye_accepted = False
+        self.was_accepted = self.was_listed = False
+
+    def start(self, announcement: Announcement, sample: Callable[[], LoadSample]) -> None:
+        """See `Registrar.start`."""
+        self._announcement = announcement
+        self._sample = sample
+        if fixed_address(self._settings):  # else no later start would find the file
+            self._file = StateFile(
+                state_folder(self._settings.state_dir),
+                "places",
+                f"{announcement.address} {' '.join(self._centers)}",
+            )
+        self._reporter = Reporter(
+            self._centers,
+            random.Random(),
+            ReportPolicy(period_s=self._settings.report_s, timeout_s=self.timeouts.answer_s),
+            None if self._file is None else self._file.read(),
+        )
+        self.begin()
+
+    def update(self, announcement: Announcement) -> None:
+        """See `Registrar.update`: an additional report is sent at once."""
+
+        def change() -> None:
+            assert self._reporter is not None
+            self._announcement = announcement
+            self._send_report(self._reporter.centers.current, lambda response, error: None)
+
+        self.post(change)
+
+    def withdraw(self, timeout_s: float) -> bool:
+        """See `Registrar.withdraw`; a raised `report_timeout_s` lengthens the wait alike."""
+
+        def leave() -> None:
+            assert self._reporter is not None
+            self._do(self._reporter.goodbye(monotonic_s()))
+
+        if self.post(leave):
+            slowness = max(1.0, self.timeouts.answer_s / ReportPolicy().timeout_s)
+            self._left.wait(timeout_s * slowness)
+        return self._goodbye_accepted
+
+    def close(self) -> None:
+        """See `Registrar.close`."""
+        self.end()
+        if self._file is not None:
+            self._file.flush(FLUSH_S)
+
+    # -- on the thread ------------------------------------------------------------------
+
+    def start_machine(self) -> None:
+        """See `CenterThread`."""
+        assert self._reporter is not None
+        self._do(self._reporter.start(monotonic_s()))
+
+    def deadline_s(self) -> float:
+        """See `CenterThread`."""
+        assert self._reporter is not None
+        return self._reporter.next_deadline_s()
+
+    def tick(self) -> None:
+        """See `CenterThread`."""
+        assert self._reporter is not None
+        self._do(self._reporter.tick(monotonic_s()))
+
+    def cluster(self) -> tuple[str, CenterList]:
+        """See `CenterThread`."""
+        assert self._reporter is not None
+        return self._reporter.cluster_id, self._reporter.centers
+
+    def on_lost(self, center: str) -> None:
+        """See `CenterThread`."""
+        assert self._reporter is not None
+        self._do(self._reporter.lost(center, monotonic_s()))
+
+    def _do(self, actions: Sequence[ReportAction]) -> None:
+        assert self._announcement is not None
+        address = self._announcement.address
+        for action in actions:
+            match action:
+                case AskPlaces(number, center):
+                    request = center_pb2.PlacesRequest(address=address)
+                    self._ask(number, center, "Places", request, center_pb2.PlacesResponse)
+                case SendReport(number, center):
+                    self._send_report(center, self._taker(number))
+                case SendGoodbye(number, center):
+                    goodbye = center_pb2.GoodbyeRequest(address=address, session=self._session)
+                    self._ask(
+                        number,
+                        center,
+                        "Goodbye",
+                        goodbye,
+                        center_pb2.GoodbyeResponse,
+                        self.timeouts.answer_s / 2,
+                    )
+                case GoodbyeDone(accepted):
+                    self._goodbye_accepted = accepted
+                    self._left.set()
+                case Registered(center, epoch):
+                    log.info("registered address=%s center=%s epoch=%d", address, center, epoch)
+                case Unregistered(lost, centers, reason):
+                    log.warning(
+                        "%s address=%s centers=%s: %s; retrying",
+                        "no longer registered" if lost else "not registered",
+                        address,
+                        ",".join(centers),
+                        one_line(reason),
+                    )
+                case PersistRecord(record):
+                    if self._file is not None:
+                        self._file.write_soon(record)
+                case Note(text):
+                    log.info("%s", one_line(text))
+                case _:
+                    assert_never(action)
+
+    def _ask(
+        self,
+        number: int,
+        center: str,
+        method: str,
+        request: Any,
+        response_class: Any,
+        timeout_s: float | None = None,
+    ) -> None:
+        timeout_s = timeout_s or self.timeouts.answer_s
+        assert self.link is not None
+        self.link.ask(center, method, request, response_class, timeout_s, self._taker(number))
+
+    def _taker(self, number: int) -> Callable[[Any, str], None]:
+        """Return a callback that passes the answer to request `number` to the reporter."""
+
+        def take(response: Any, error: str) -> None:
+            assert self._reporter is not None
+            answer: ReportAnswer
+            if response is None:
+                log.debug("report failed: %s", one_line(error))
+                answer = Failed(error, isinstance(error, AuthErrorText))
+            else:
+                answer = report_answer(response)
+            self._do(self._reporter.answered(number, answer, monotonic_s()))
+
+        return take
+
+    def _send_report(self, center: str, take: Callable[[Any, str], object]) -> None:
+        """Send the announcement with the present load."""
+        assert self.link is not None
+        assert self._announcement is not None
+        assert self._sample is not None
+        assert self._reporter is not None
+        announced = self._announcement
+        load = self._sample()
+        services: tuple[str, ...] = announced.services
+        tags = tags_with_limit(announced.tags, announced.limit)
+        if not announced.ready:  # no client finds it, and operators still do
+            tags += _withheld(
+                services, NAMES_BYTES_MAX - len("".join((self._session, *tags)).encode())
+            )
+            services = ()
+        rates = (load.service_rates.get(each, (0.0, 0.0)) for each in services)
+        request = center_pb2.ReportRequest(
+            address=announced.address,
+            services=services,
+            load=load.utilisation,
+            weight=announced.weight,
+            tags=tags,
+            draining=announced.drained,
+            session=self._session,
+            cpu=load.cpu,
+            memory_bytes=load.memory_bytes,
+            in_flight=load.in_flight,
+            qps=load.qps,
+            connections=load.connections,
+            cluster_id=self._reporter.cluster_id,
+            epoch=self._reporter.stamp[0],
+            version=self._reporter.stamp[1],
+            host_load=load.host_load,
+            service_rates=[rate for pair in rates for rate in pair],
+            waiting=load.waiting,
+            unfinished=load.unfinished,
+            digest=load.digest,
+        )
+        if (usage := load.usage) is not None:
+            request.span_s = usage.span_s
+            request.successes = round(usage.successes)
+            request.errors = round(usage.errors)
+            request.faults = round(usage.faults or 0)
+            for service in services:
+                request.recent_calls.extend(load.recent_calls.get(service, RecentCalls()))
+
+        def confirm(response: Any, error: str) -> None:
+            if announced.ready and response is not None and not response.not_ready:
+                self.was_accepted = True
+                self.was_listed |= response.in_map and not response.outdated
+            take(response, error)
+
+        self.link.ask(
+            center, "Report", request, center_pb2.ReportResponse, self.timeouts.answer_s, confirm
+        )
+
+
+def _withheld(services: Sequence[str], room: int) -> tuple[str, ...]:
+    """Return the tags for the services of a server that is not ready, as many as centers take."""
+    tags = [NOT_READY + each for each in services]
+    ends = accumulate(len(each.encode()) for each in tags)
+    return tuple(tag for tag, end in zip(tags, ends, strict=True) if end <= room)
+
+
+registrar = CenterRegistrar
+"""What `open_registrar` calls."""
