@@ -11,7 +11,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from libevrpc.system.polling import PollSet, ReadPoll
 
@@ -74,6 +74,12 @@ class Sockets(ABC):
     def open_flag(self) -> tuple[int, int]:
         """Return a pipe for a few integers of eight bytes. Its ends may be the same descriptor."""
         return self.open_pipe()
+
+    def nameless_file(self) -> IO[bytes]:
+        """Return an empty file without a buffer, which is deleted when it is closed."""
+        import tempfile
+
+        return tempfile.TemporaryFile(buffering=0)
 
     def pipe_writer_with_gil(self) -> Callable[[int, bytes], object]:
         """Return a `write_pipe` for a pipe that has room. If possible, it keeps the GIL."""
