@@ -16,7 +16,7 @@ from libevrpc import RpcError
 from libevrpc.config.settings import ClientSettings
 from libevrpc.gen import center_pb2
 from libevrpc.net.serial_thread import SerialThread
-from libevrpc.registry.backends.center.adapter import _CenterThread
+from libevrpc.registry.backends.center.thread import CenterThread
 from libevrpc.server.monitoring import page_maker
 from unit_test.support.rpc import WAIT_S
 
@@ -117,10 +117,10 @@ def test_one_thread_closes_the_link_to_centers():
     """A second close would stop the loop that all clients of the process share."""
     meeting, closes = Meeting(), []
 
-    class Ending(_CenterThread):
+    class Ending(CenterThread):
         def __getattribute__(self, name):
             value = super().__getattribute__(name)
-            if name == "_open_link":
+            if name == "open_link":
                 meeting.wait()
             return value
 
@@ -129,7 +129,7 @@ def test_one_thread_closes_the_link_to_centers():
 
     ending = Ending("ending", ClientSettings())
     events = SimpleNamespace(put=bool)
-    ending._open_link = SimpleNamespace(events=events, close=lambda: closes.append(1))  # noqa: SLF001
-    ending._thread.start()  # noqa: SLF001
+    ending.open_link = SimpleNamespace(events=events, close=lambda: closes.append(1))
+    ending.thread.start()
     on_two_threads(lambda _: ending.end())
     assert closes == [1]
