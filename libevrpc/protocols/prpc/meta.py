@@ -2,8 +2,8 @@
 
 Free-threaded Python has only protobuf's implementation in Python, which takes longer for one meta
 than the rest of a call does. There, these names are small classes that read and write the same
-bytes (https://protobuf.dev/programming-guides/encoding/). Unlike protobuf's messages, they take a
-nested message only in their constructor, and drop unknown fields.
+bytes (protobuf's guide "Encoding"). Unlike protobuf's messages, they take a nested
+message only in their constructor, and drop unknown fields.
 """
 
 from __future__ import annotations
