@@ -30,7 +30,7 @@ def stress(work, rounds):
 def test_requests_keep_their_own_names_while_the_shared_heads_are_replaced():
     def cut(number):
         decoder = PrpcDecoder("server", MessageLimits())
-        for _ in range(30):
+        for _ in range(60):
             events = []
             decoder.cut(streams[number], 0, events)
             assert [each.head.name for each in events] == names[number]

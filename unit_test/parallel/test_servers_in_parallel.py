@@ -18,6 +18,7 @@ from libevrpc.observe.metrics import Histogram
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.server.executors.coroutines import CoroutineRunner
 from libevrpc.server.monitoring.stacks import task_stacks, thread_stacks
+from libevrpc.server.server import parts_of
 from unit_test.support.rpc import ECHO, WAIT_S, Raw, body, wait_until
 
 pytestmark = pytest.mark.live
@@ -40,21 +41,29 @@ def test_a_histogram_loses_no_duration():
     assert (counts[-1], sum_s) == (THREADS * 20_000, THREADS * 10_000.0)
 
 
+class SlowCount(int):
+    """A count whose additions take long enough for another loop to come between."""
+
+    def __add__(self, other):
+        threading.Event().wait(0.0002)
+        return SlowCount(int(self) + other)
+
+
 @pytest.mark.parametrize("inline", [True, False])
 def test_a_method_counts_the_calls_of_all_loops(serve, inline):
     serving = serve(inline=inline, threads=THREADS)
+    parts_of(serving.server).services.methods.find(ECHO.full_name, "Echo").calls = SlowCount()
     payload = body("a")
     frames = [encode_request(ECHO.full_name, "Echo", n, payload, timeout_ms=0) for n in range(100)]
 
     def call(_):
         with closing(Raw(serving.server.address)) as raw:
-            for _ in range(25):
-                raw.send(b"".join(frames))
-                assert {raw.reply().error_code for _ in frames} == {0}
+            raw.send(b"".join(frames))
+            assert {raw.reply().error_code for _ in frames} == {0}
 
     on_threads(call)
     counts = serving.server.statistics()
-    assert [counts.calls, *(each.calls for each in counts.methods)] == [THREADS * 2500] * 2
+    assert [counts.calls, *(each.calls for each in counts.methods)] == [THREADS * 100] * 2
 
 
 def test_a_limit_admits_no_call_too_many(serve):
@@ -91,7 +100,10 @@ def zählen():
         yield
 
 
-def test_the_stack_of_a_thread_that_keeps_running_can_be_read():
+def test_the_stack_of_a_thread_that_keeps_running_can_be_read(monkeypatch):
+    if not gil.is_enabled():  # Reading these frames would crash the interpreter, but only rarely.
+        monkeypatch.delattr(sys, "_current_frames")
+
     def shallow(numbers):
         return next(numbers)
 
