@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.interception import Call
+from libevrpc.call.variables import clear_in_new_threads
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, RpcError, StatusCode
 from libevrpc.observe import exporters
@@ -117,6 +118,13 @@ class Metrics:
             self._seconds.labels(*labels).observe(monotonic_s() - began_s)
 
 
+def _leave_trace() -> None:
+    """Remove the current span and its baggage, which have come from a call's metadata."""
+    from opentelemetry import context
+
+    context.attach(context.Context())
+
+
 class Tracing:
     """Makes a span of every call, and passes the trace context on in the metadata.
 
@@ -137,6 +145,7 @@ class Tracing:
         self._provider = provider
         if provider is not None:
             exporters.providers.add(provider)
+        clear_in_new_threads(_leave_trace)
 
     def __call__(self, call: Call) -> Iterator[None]:
         """Trace one call. Not for users."""

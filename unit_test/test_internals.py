@@ -131,6 +131,18 @@ def test_tls_object():
     assert inner.mock_calls == [mock.call.write(b"x"), mock.call.read(5)]
 
 
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier threads inherit no context")
+def test_thread_context():
+    variable, context, seen = contextvars.ContextVar("test"), contextvars.Context(), []
+    context.run(variable.set, "set")
+    thread = threading.Thread(target=lambda: seen.append(variable.get()))
+    assert thread._context is None  # noqa: SLF001
+    thread._context = context  # noqa: SLF001
+    thread.start()
+    thread.join()
+    assert seen == ["set"]
+
+
 @pytest.mark.skipif(sys.version_info < (3, 13), reason="earlier versions always have the GIL")
 def test_gil_query():
     assert sys._is_gil_enabled() == gil.is_enabled()  # noqa: SLF001

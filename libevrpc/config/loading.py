@@ -27,8 +27,6 @@ from libevrpc.config.spelling import nearest, similarity
 from libevrpc.errors import ConfigError
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from libevrpc.config.inifile import IniFile
 
 log = logging.getLogger(__name__)
@@ -61,7 +59,7 @@ Pairs = tuple[tuple[str, Any], ...]
 def load_settings(
     kind: type[AnySettings],
     *,
-    config: str | Path | None = None,
+    config: str | os.PathLike[str] | None = None,
     arguments: Mapping[str, object] | None = None,
     environ: Mapping[str, str] | None = None,
 ) -> AnySettings:
@@ -197,7 +195,7 @@ def _move_command(old: str, new: str) -> str:
 
 
 def _from_file(
-    kind: type[Settings], config: str | Path | None, environ: Mapping[str, str]
+    kind: type[Settings], config: str | os.PathLike[str] | None, environ: Mapping[str, str]
 ) -> tuple[dict[str, object], dict[str, str]]:
     """Return what `_from_ini` finds in the file `config`, or else in that of the environment."""
     if config == NO_CONFIG or (config is None and not config_in(environ)):
@@ -205,7 +203,7 @@ def _from_file(
     from libevrpc.config.inifile import read_ini  # Programs without a file start sooner.
 
     if config is not None:
-        ini = read_ini(config)
+        ini = read_ini(os.fspath(config))
         found = _from_ini(kind, ini)
         _warn_of_missing_section(str(ini.path), kind.SECTION, ini.sections)
         return found

@@ -14,12 +14,11 @@ import ssl
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from math import inf
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from libevrpc.clock import monotonic_s, unix_s
 from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.credentials import Reloading
-from libevrpc.config.server_settings import ServerSettings
 from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated
@@ -33,6 +32,9 @@ from libevrpc.observe.metrics import Metric
 from libevrpc.observe.oneline import one_line
 from libevrpc.observe.throttle import Throttle
 from libevrpc.system import system
+
+if TYPE_CHECKING:
+    from libevrpc.config.server_settings import ServerSettings
 
 log = logging.getLogger(__name__)
 
@@ -480,7 +482,11 @@ def context_of_pem(texts: Mapping[str, bytes], protocol: Any, **settings: str) -
         TypeError: a text is not bytes.
         ValueError: a text is invalid.
     """
-    kind: Any = ServerSettings if protocol == ssl.PROTOCOL_TLS_SERVER else ClientSettings
+    kind: Any = ClientSettings
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        from libevrpc.config.server_settings import ServerSettings  # A client loads none of these.
+
+        kind = ServerSettings
     with contextlib.ExitStack() as files:
         for name, text in texts.items():  # `ssl` reads keys only from files
             if not isinstance(text, bytes | bytearray):
@@ -533,7 +539,7 @@ def _load(
     if protocol is ssl.PROTOCOL_TLS_CLIENT:
         if not issuers:
             context.load_default_certs()
-    elif isinstance(settings, ServerSettings) and issuers:
+    elif not isinstance(settings, ClientSettings) and issuers:
         modes = {"optional": ssl.CERT_OPTIONAL, "off": ssl.CERT_NONE}
         context.verify_mode = modes.get(settings.tls_client_cert, ssl.CERT_REQUIRED)
     return context

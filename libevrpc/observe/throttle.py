@@ -5,31 +5,35 @@ from __future__ import annotations
 from collections.abc import Hashable
 from math import inf
 
+from libevrpc.native import Lock
+
 
 class Throttle:
-    """Limits how often one kind of fault is logged. Any thread; a count may be lost.
+    """Limits how often one kind of fault is logged. Thread-safe.
 
     Attributes:
         count: the faults since the last line.
         next_s: when the pause after the last line ends.
     """
 
-    __slots__ = ("_every_s", "count", "next_s")
+    __slots__ = ("_every_s", "_lock", "count", "next_s")
 
     def __init__(self, every_s: float = 10.0) -> None:
         self._every_s = every_s
         self.count = 0
         self.next_s = -inf
+        self._lock = Lock()
 
     def due(self, now_s: float) -> int:
         """Count a fault; return how many there were since the last line, or 0 if none is due."""
-        self.count += 1
-        if now_s < self.next_s:
-            return 0
-        self.next_s = now_s + self._every_s
-        count = self.count
-        self.count = 0
-        return count
+        with self._lock:
+            self.count += 1
+            if now_s < self.next_s:
+                return 0
+            self.next_s = now_s + self._every_s
+            count = self.count
+            self.count = 0
+            return count
 
 
 class KeyedThrottle:

@@ -17,7 +17,7 @@ if [[ $python = 3.* ]]; then
 fi
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2] + "t" * ("t" in sys.abiflags))')
 extras=dev,cli,crc,http,metrics,otel,snappy,sql,zk
-[[ $version != *t ]] || extras=threads,cli,http,metrics,snappy,sql,zk
+[[ $version != *t ]] || extras=threads,cli,http,metrics,otel,snappy,sql,zk
 releases=${RELEASES:-newest}
 venv=.venv-$version-$releases
 [ -x "$venv/bin/python" ] || "$python" -m venv --without-pip "$venv"

@@ -13,7 +13,8 @@ from unit_test.support.manual import ROOT, TUTORIAL, Reader
 
 pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.spread, pytest.mark.timeout(600)]
 
-WHEEL = f"libevrpc-{__version__}-cp3{sys.version_info.minor}-*manylinux_2_17_*.whl"
+ABI = f"cp3{sys.version_info.minor}{sys.abiflags}"
+WHEEL = f"libevrpc-{__version__}-cp3*-{ABI}-*manylinux_2_17_*.whl"
 PURE_WHEEL = f"libevrpc-{__version__}-py3-none-any.whl"
 SDIST = f"libevrpc-{__version__}.tar.gz"
 

@@ -7,8 +7,10 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from opentelemetry import baggage
 
 import libevrpc
+from libevrpc.interceptors import Tracing
 from libevrpc.net.serial_thread import SerialThread
 
 pytestmark = pytest.mark.live
@@ -78,6 +80,20 @@ def test_only_a_copied_context_passes_metadata_and_deadline_on(serving, run, exp
     serving.server.add_object(Front())
     store = serving.client(timeout_s=1000, pass_metadata="tenant").proxy(Store)
     assert serving.client(timeout_s=100, interceptors=[add_tenant]).call("Front.ask") == expected
+
+
+@pytest.mark.parametrize(("run", "expected"), [(in_pool, None), (in_copy, "alice")])
+def test_only_a_copied_context_passes_the_baggage_of_a_trace_on(serve, run, expected):
+    def add_baggage(call):
+        call.metadata["baggage"] = "tenant=alice"
+
+    class Front:
+        def ask(self):
+            return run(lambda: baggage.get_baggage("tenant"))
+
+    serving = serve(interceptors=[Tracing()])
+    serving.server.add_object(Front())
+    assert serving.client(interceptors=[add_baggage]).call("Front.ask") == expected
 
 
 def test_the_programs_own_variables_reach_a_new_thread_as_python_decides(serving):

@@ -15,6 +15,7 @@ import pytest
 import libevrpc
 from libevrpc import RpcError, StatusCode, gil
 from libevrpc.observe.metrics import Histogram
+from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.server.executors.coroutines import CoroutineRunner
 from libevrpc.server.monitoring.stacks import task_stacks, thread_stacks
@@ -39,6 +40,12 @@ def test_a_histogram_loses_no_duration():
     on_threads(lambda _: [histogram.add(0.5) for _ in range(20_000)])
     counts, sum_s = histogram.read()
     assert (counts[-1], sum_s) == (THREADS * 20_000, THREADS * 10_000.0)
+
+
+def test_the_lines_of_a_log_count_every_fault():
+    throttle = Throttle(every_s=50)
+    logged = on_threads(lambda _: sum(throttle.due(now_s) for now_s in range(20_000)))
+    assert sum(logged) + throttle.count == THREADS * 20_000
 
 
 class SlowCount(int):

@@ -269,9 +269,7 @@ class CallPolicy:
 
     def run_callback(self, callback: Callable[[], object]) -> None:
         """Run a callback of a call that has ended. It may block, so it must not run on a loop."""
-        if self.callbacks.waiting < _CALLBACKS_WAITING_MAX:
-            self.callbacks.run(callback)
-        else:
+        if not self.callbacks.run(callback, _CALLBACKS_WAITING_MAX):
             callback()
 
     def start(self, entries: Iterable[MethodEntry]) -> None:

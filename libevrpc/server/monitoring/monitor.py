@@ -127,7 +127,7 @@ class Monitor:
             "in_flight": counts.in_flight,
             "waiting": counts.waiting,
             "worker_threads": counts.worker_threads,
-            "data_plane": "C" if native.IS_WHOLE else "Python",
+            "data_plane": "C" if native.IN_USE else "Python",
             "process": os.getpid(),
             "weight": self._standing.settings.weight,
             "share_percent": self._standing.settings.share_percent or None,
