@@ -116,6 +116,15 @@ class Rule(Enum):
         edition="0.4",
         is_silent=True,
     )
+    EVENTS_SHARE_WRITES = Difference(
+        "Server",
+        "An async handler yields server-sent events in quick succession",
+        "They [share a write](http.md#bursts), and may wait until the handler next awaits",
+        "Each is written at once",
+        "Add `await asyncio.sleep(0)` between such events and work that blocks the loop",
+        edition="0.4",
+        is_silent=True,
+    )
     READY_NEEDS_REGISTRY = Difference(
         "Server",
         "`ready_needs_registry` is not given, and there is a `registry`",

@@ -138,6 +138,15 @@ class Binding(Generic[AnyEngine]):
             self.owner.on_events(self, others)
         return result
 
+    def hold_message(self, stream_id: int, data: bytes) -> None:
+        """Give the engine a message that has room. It is sent with the next step of any thread."""
+        with self._lock:
+            self.engine.send_message(stream_id, data)
+
+    def send_held(self) -> None:
+        """Send the messages of `hold_message` now."""
+        self.act(bool, admitted=True)
+
     def _take_after_step(self, event: Event) -> bool:
         # The caller may hold the lock of its stream, and a step may give room to any other one.
         # Two threads that woke each other's stream here would wait for each other's lock.

@@ -38,6 +38,11 @@ log = logging.getLogger(__name__)
 
 STEPS_PER_TURN = 64
 """Messages after which a coroutine lets others run, although it need not wait."""
+BURST_GAP_S = 0.0002
+"""A message that follows the one before within this time belongs to a burst. After a longer gap, a
+write of its own adds little to its cost, and the handler may be one that blocks its loop."""
+BURST_BYTES_MAX = 16 * 1024
+"""The messages of a burst are sent once so much of them waits."""
 
 _T = TypeVar("_T")
 
@@ -79,6 +84,7 @@ class Stream:
         self._error_known = False  # the program has got `_error`, or has caused it
         self._unconfirmed = False  # at the end: the peer may not have read all messages
         self._must_arrive = False  # sent messages are waited for even after an error
+        self._holds = False  # see `BurstStream`
         self._steps = 0
         self._first_read_s = 0.0  # when the program took the first message
         watch_forks(self)
@@ -114,7 +120,7 @@ class Stream:
 
     async def send_async(self, data: bytes) -> None:
         """Send a message like `send`, without blocking the asyncio loop."""
-        await self._when(self._writable, lambda: self._put(data))
+        await self._when(self._writable, self._put, data)
 
     async def receive_async(self) -> bytes | None:
         """Receive a message like `receive`, without blocking the asyncio loop."""
@@ -266,7 +272,10 @@ class Stream:
         assert self._binding is not None
         if self.compress_type:
             data = self._binding.engine.deflated(self._id, data, self.compress_type)
-        self._binding.act(self._binding.engine.send_message, self._id, data, admitted=True)
+        if self._holds:
+            self._binding.hold_message(self._id, data)
+        else:
+            self._binding.act(self._binding.engine.send_message, self._id, data, admitted=True)
 
     def _take(self) -> bytes | None:
         if not self._inbox:
@@ -288,7 +297,7 @@ class Stream:
             if not self._changed.wait_for(ready, timeout_s):
                 raise TimeoutError(f"the stream is not ready after {timeout_s:g} s")
 
-    async def _when(self, ready: Callable[[], bool], step: Callable[[], _T]) -> _T:
+    async def _when(self, ready: Callable[[], bool], step: Callable[..., _T], *given: bytes) -> _T:
         self._steps += 1
         if not self._steps % STEPS_PER_TURN:
             import asyncio  # programs without coroutines do not load it
@@ -297,7 +306,7 @@ class Stream:
         while True:
             with self._lock:
                 if ready():
-                    return step()
+                    return step(*given)
                 from libevrpc.net.asyncio_bridge import Waiter
 
                 waiter = Waiter()
@@ -375,6 +384,45 @@ class ServerStream(Stream):
             super()._put(data)
         finally:
             self.compress_type = compress_type
+
+
+class BurstStream(ServerStream):
+    """A stream on which the messages that a coroutine sends in quick succession share a write.
+
+    The first of them is sent at once. The others wait in the engine, and not in a corked transport,
+    so they delay neither the end of the call nor other calls if the coroutine blocks its loop.
+    """
+
+    _burst_until_s = 0.0
+    _held_bytes = 0
+    _will_send_held = False
+
+    async def send_async(self, data: bytes) -> None:
+        """See `Stream`."""
+        await self._when(self._writable, self._put_in_burst, data)
+
+    def _put_in_burst(self, data: bytes) -> None:
+        held_bytes = self._held_bytes + len(data)
+        holds = monotonic_s() < self._burst_until_s and held_bytes < BURST_BYTES_MAX
+        if holds and not self._will_send_held:
+            import asyncio  # programs without coroutines do not load it
+
+            asyncio.get_running_loop().call_soon(self._send_held)
+            self._will_send_held = True
+        self._held_bytes = held_bytes if holds else 0
+        self._holds = holds
+        try:
+            self._put(data)
+        finally:
+            self._holds = False
+        self._burst_until_s = monotonic_s() + BURST_GAP_S
+
+    def _send_held(self) -> None:
+        """End the burst: the coroutine has let its loop run."""
+        with self._lock:
+            self._burst_until_s = 0.0
+            self._will_send_held = False
+            self._binding.send_held()
 
 
 class ClientStream(Stream):

@@ -72,6 +72,7 @@ class Features:
         repeats_refusals: clients repeat a call that a stopping server refuses.
         ordered: replies have the order of the requests.
         closes_by_reply: only a reply can ask the peer to make no further request on a connection.
+        events: a stream of responses travels as server-sent events.
         resets: its peers take the end of the connection for an answer, so an error is a reset.
         slow_bodies: they may be JSON or gob, so long ones are not decoded on a loop.
         reply_room_bytes, message_room_bytes: the part of `body_bytes_max` that is kept for the
@@ -96,6 +97,7 @@ class Features:
     message_room_bytes: int = 0
     call_buffer_bytes: int = 0
     closes_by_reply: bool = False
+    events: bool = False
 
 
 class PlainFrames(Protocol):

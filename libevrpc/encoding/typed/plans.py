@@ -43,6 +43,7 @@ from libevrpc.encoding.typed.writing import (
     Purpose,
     Reading,
     Writing,
+    json_of,
     to_bytes,
     to_pieces,
 )
@@ -197,7 +198,7 @@ class PackedPlan(NativePlan):
         return super().to_message(written, how)
 
     def _validated(self, written: Value, how: Writing) -> Value:
-        if not how.is_json:
+        if not how.is_json or self.results.form.is_native:  # JSON's stand-ins have defaults
             try:
                 return self.results.decoders[MSGPACK](_pack(written))
             except _SHORTCUT_ERRORS:
@@ -206,7 +207,7 @@ class PackedPlan(NativePlan):
 
 
 class DirectPlan(PackedPlan):
-    """Writes msgpack without asking the forms, if the classes show that they would do nothing."""
+    """Writes without asking the forms, if the classes show that they would do nothing."""
 
     def __init__(self, hint: Hint, form: Form) -> None:
         super().__init__(hint, form)
@@ -233,9 +234,10 @@ class DirectPlan(PackedPlan):
 
     def write_result(self, value: Value, how: Writing) -> bytes:
         """See `Plan`. Without defaults, validation notices each field that the encoder misses."""
-        if not (how.is_json or self._has_defaults):
+        if not self._has_defaults:
             try:
-                return _pack(self._decode(_pack(value)))
+                valid = self._decode(_pack(value))
+                return json_of(valid) if how.is_json else _pack(valid)
             except _SHORTCUT_ERRORS:
                 pass
         return super().write_result(value, how)

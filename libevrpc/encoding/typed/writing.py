@@ -157,7 +157,7 @@ def to_bytes(value: Value, is_json: bool) -> bytes:
         UnfitError: the format lacks one of its parts, as JSON lacks NaN.
     """
     if is_json:
-        return _located(_json_of, value)
+        return _located(json_of, value)
     return _located(_msgpack_of, value)
 
 
@@ -202,7 +202,8 @@ def to_partly_plain(value: Value) -> Plain:
     return _located(_for_validation, value)
 
 
-def _json_of(value: Value) -> bytes:
+def json_of(value: Value) -> bytes:
+    """Do `to_bytes` for JSON, but raise one of `WRITE_ERRORS`, which names no part."""
     plain = _for_json(value)
     # msgspec writes floats ten times as fast. Its text is used unless it may have a NaN, which has
     # become null, or a character that is to be escaped. It raises for a `Written` and a surrogate.

@@ -11,6 +11,7 @@ from typing import Any, Final
 from libevrpc.encoding.compress import CompressType
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.protocols.http.memo import Memo
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 
 TIMEOUT_HEADER: Final = "x-timeout-ms"
@@ -174,12 +175,21 @@ def grpc_timeout_ms_of(headers: Mapping[str, str]) -> int | None:
 
 def metadata_of(headers: Mapping[str, str]) -> dict[str, str] | None:
     """Return a call's metadata; None where there is none."""
-    found = {
-        name.removeprefix(META_PREFIX): value
-        for name, value in headers.items()
+    keys = _METADATA_KEYS[tuple(headers)]
+    return {key: headers[name] for name, key in keys} if keys else None
+
+
+def _metadata_keys(names: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
+    """Return those of these headers that are metadata, each with its key."""
+    found = [
+        (name, name.removeprefix(META_PREFIX))
+        for name in names
         if (name.startswith(META_PREFIX) and len(name) > len(META_PREFIX)) or name in _W3C_HEADERS
-    }
-    return {key: value for key, value in found.items() if not key.startswith(OWN_PREFIX)} or None
+    ]
+    return tuple((name, key) for name, key in found if not key.startswith(OWN_PREFIX))
+
+
+_METADATA_KEYS = Memo(_metadata_keys)
 
 
 def bearer_of(headers: Mapping[str, str]) -> bytes | None:

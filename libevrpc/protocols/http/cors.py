@@ -7,28 +7,29 @@ page sends its token itself, in the header `Authorization`.
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
 
 from libevrpc.clock import monotonic_s
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import visible
 from libevrpc.observe.throttle import Throttle
-from libevrpc.protocols.http.messages import HttpHead, HttpReply
+from libevrpc.protocols.http.messages import Headers, HttpHead, HttpReply
 
 log = get_logger(__name__)
 
 _ALLOW_ORIGIN = "Access-Control-Allow-Origin"
+_VARY = ("Vary", "Origin")
+_EXPOSE_ALL = ("Access-Control-Expose-Headers", "*")
 _PREFLIGHT_KEPT_S = 600
 
 
-class Preflights:
-    """Answers the preflights of the named origins, and logs those of others. Thread-safe."""
+class Cors:
+    """Admits the named origins, and logs the preflights of others. Thread-safe."""
 
     def __init__(self, origins: Collection[str]) -> None:
-        self._origins = origins
+        self._origins = {each: (_VARY, (_ALLOW_ORIGIN, each), _EXPOSE_ALL) for each in origins}
         self._refusals = Throttle()
 
-    def reply_to(self, head: HttpHead) -> HttpReply | None:
+    def preflight_reply(self, head: HttpHead) -> HttpReply | None:
         """Return the answer to an OPTIONS request; None unless it is a named origin's preflight.
 
         It is the same for all paths: a preflight has no token, and must not show what is served.
@@ -47,12 +48,17 @@ class Preflights:
         )
         return HttpReply(204, b"", allowed)
 
+    def headers_for(self, head: HttpHead | None, reply: HttpReply) -> Headers:
+        """Return the headers of a reply, and those that let a named origin read it.
 
-def with_cors_headers(origins: Collection[str], head: HttpHead, reply: HttpReply) -> HttpReply:
-    """Return a reply that the request's origin may read, if that is named."""
-    if any(name.lower() == _ALLOW_ORIGIN.lower() for name, _ in reply.headers):
-        return reply  # A page of the program has decided.
-    added = [("Vary", "Origin")]
-    if (origin := head.headers.get("origin", "")) in origins:
-        added += [(_ALLOW_ORIGIN, origin), ("Access-Control-Expose-Headers", "*")]
-    return replace(reply, headers=(*reply.headers, *added))
+        Args:
+            head: of the request; None if that is unreadable.
+        """
+        # A page may give lists, which cannot be the key of a `Memo`.
+        own: Headers = tuple(map(tuple, reply.headers))  # type: ignore[arg-type]
+        if not self._origins or head is None:
+            return own
+        for name, _ in own:
+            if name.lower() == "access-control-allow-origin":
+                return own  # A page of the program has decided.
+        return own + self._origins.get(head.headers.get("origin", ""), (_VARY,))

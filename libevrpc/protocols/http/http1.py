@@ -16,13 +16,17 @@ from typing import Final
 from httptools import HttpParserError, HttpResponseParser
 
 from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe
+from libevrpc.protocols.http.memo import Memo
 from libevrpc.protocols.http.messages import (
+    BARE_STATUSES,
+    Headers,
     HttpFault,
     HttpHead,
     HttpLimits,
     HttpReply,
     HttpRequest,
     path_and_query,
+    sent_headers,
 )
 
 METHOD_CHARS_MAX: Final = 20
@@ -37,9 +41,9 @@ CHUNK_BYTES_MIN: Final = 32
 """Least mean length of many chunks. Shorter ones let a few MiB take seconds."""
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 """Tells a client that `waits` to send its body."""
-_METHODS = frozenset(
-    (b"GET", b"HEAD", b"POST", b"PUT", b"PATCH", b"DELETE", b"OPTIONS", b"CONNECT", b"TRACE")
-)
+_METHODS = (b"POST", b"GET", b"HEAD", b"PUT", b"PATCH", b"DELETE", b"OPTIONS", b"CONNECT", b"TRACE")
+REQUEST_STARTS: Final = tuple(each + b" " for each in _METHODS)
+"""A message that begins with one of these is of no other protocol."""
 _LENGTH_DIGITS_MAX = 20
 _HEAD_END = re.compile(rb"\n\r?\n")
 # The first lines are not left to llhttp: it refuses methods that it does not know, and the path
@@ -47,6 +51,7 @@ _HEAD_END = re.compile(rb"\n\r?\n")
 _REQUEST_LINE = re.compile(r"([-!#$%&'*+.^_`|~0-9A-Za-z]+) ([!-~]+) HTTP/([0-9]\.[0-9])")
 _NEUTRAL_LINE = b"HTTP/1.1 200 OK\r\n"
 """What llhttp gets in their place. In a request, httptools would stop at an `Upgrade` header."""
+_CLOSE = b"Connection: close\r\n"
 _STATUS_LINES = {each.value: f"HTTP/1.1 {each.value} {each.phrase}".encode() for each in HTTPStatus}
 
 
@@ -125,7 +130,7 @@ def _parse(parser: HttpResponseParser, data: bytes) -> None:
 
 
 class _Reader:
-    """Reads one message: `read_head`, then `expect_body`, then `read_body`.
+    """Reads one message after the other: `read_head`, then `expect_body`, then `read_body`.
 
     Each of them raises `_UnreadableError`.
 
@@ -144,7 +149,7 @@ class _Reader:
         self._left = 0  # of the body, or of the present chunk
         self._chunked: tuple[HttpResponseParser, _Chunks] | None = None
 
-    def read_head(self) -> tuple[str, dict[str, str]] | None:
+    def read_head(self) -> tuple[bytes, dict[str, str]] | None:
         """Return the first line and the headers; None: more bytes are needed."""
         data: bytes | bytearray = self.unread
         kept, limit, searched = self._kept, self._limits.head_bytes_max, 0
@@ -165,7 +170,7 @@ class _Reader:
         first, _, lines = head.replace(b"\r\n", b"\n").partition(b"\n")
         headers = _Headers()
         _parse(HttpResponseParser(headers), _NEUTRAL_LINE + lines.replace(b"\n", b"\r\n"))
-        return first.decode("latin-1"), headers.found
+        return first, headers.found
 
     def expect_body(self, headers: dict[str, str]) -> None:
         """Find how the body ends. llhttp has refused two lengths, and a length beside chunks."""
@@ -190,15 +195,18 @@ class _Reader:
 
     def read_body(self) -> bytes | None:
         """Return the whole body; None: more bytes are needed."""
-        if self._chunked is not None:
-            ended = self._read_chunks(*self._chunked)
-        else:
+        if self._chunked is None:
             self.unread = self.unread[len(self._read_data(0)) :]
-            ended = not self._left
-        if not ended:
+            if self._left:
+                return None
+        elif self._read_chunks(*self._chunked):
+            self._chunked = None
+            self._kept.clear()
+        else:
             return None
         body = b"".join(self._body)
-        self._body = []
+        self._body.clear()
+        self._body_bytes = 0
         return body
 
     def _read_data(self, start: int) -> bytes:
@@ -234,9 +242,8 @@ class _Reader:
 
 def _lists(headers: dict[str, str], name: str, item: str) -> bool:
     """Return whether a header that is a list has this item."""
-    return name in headers and any(
-        each.strip(" \t") == item for each in headers[name].lower().split(",")
-    )
+    listed = headers.get(name, "").lower()
+    return item in listed and any(each.strip(" \t") == item for each in listed.split(","))
 
 
 class HttpConnection:
@@ -267,11 +274,11 @@ class HttpConnection:
 
     def __init__(self, limits: HttpLimits) -> None:
         self._limits = limits
+        self._reader = _Reader(limits)
         self.closing = False
         self._begin()
 
     def _begin(self) -> None:
-        self._reader = _Reader(self._limits)
         self.head: HttpHead | None = None
         self.begun = self.whole = False
         self._goes_on = False  # the request is read to its end, and allows another one
@@ -321,31 +328,29 @@ class HttpConnection:
         self._reader.expect_body(self.head.headers)
         return self.head
 
-    def respond(self, reply: HttpReply, *, close: bool = False) -> bytes:
+    def respond(
+        self, reply: HttpReply, headers: Headers | None = None, *, close: bool = False
+    ) -> bytes:
         """Return the bytes of the one answer.
 
         Args:
             reply: status, headers and body; headers that HTTP forbids are left out.
+            headers: sent in place of those of the reply.
             close: end the connection though it could go on.
         """
         self.whole = True
         self.closing = close or not self._goes_on
-        lines = [_STATUS_LINES.get(reply.status) or b"HTTP/1.1 %d " % reply.status]
-        lines += map(b": ".join, reply.sent_headers())
-        if self.closing:
-            lines.append(b"Connection: close")
-        lines += b"", reply.sent_body(self.head.method if self.head else "")
-        return b"\r\n".join(lines)
+        start = _REPLY_STARTS[reply.status, reply.headers if headers is None else headers]
+        has_length = reply.status not in BARE_STATUSES
+        length = b"Content-Length: %d\r\n" % len(reply.body) if has_length else b""
+        body = reply.sent_body(self.head.method if self.head else "")
+        return b"".join((start, length, _CLOSE * self.closing, b"\r\n", body))
 
-    def begin_body(self, reply: HttpReply, *, close: bool) -> bytes:
-        """Return the head of an answer whose body follows in `part`s, up to `end_body`."""
+    def begin_body(self, headers: Headers, *, close: bool) -> bytes:
+        """Return the head of a successful answer whose body follows in `part`s and `end_body`."""
         self._goes_on = self._goes_on and not close
-        lines = [_STATUS_LINES[reply.status], *map(b": ".join, reply.sent_headers(False))]
-        if self._takes_chunks:
-            lines.append(b"Transfer-Encoding: chunked")
-        if not self._goes_on:
-            lines.append(b"Connection: close")
-        return b"\r\n".join([*lines, b"", b""])
+        coding = b"Transfer-Encoding: chunked\r\n" * self._takes_chunks
+        return _REPLY_STARTS[200, headers] + coding + _CLOSE * (not self._goes_on) + b"\r\n"
 
     def part(self, data: bytes) -> bytes:
         """Return the bytes of a part of the body, which must not be empty."""
@@ -366,30 +371,50 @@ class HttpConnection:
 
     def rest(self) -> bytes:
         """Return what came behind the answered request, and expect the next one."""
-        data = self._reader.unread
+        data, self._reader.unread = self._reader.unread, b""
         self._begin()
         return data
 
 
-def _head_of(line: str, headers: dict[str, str]) -> HttpHead:
+def _reply_start(key: tuple[int, Headers]) -> bytes:
+    """Return the lines of a reply with this status and these headers."""
+    status, headers = key
+    first = _STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status
+    return b"\r\n".join((first, *map(b": ".join, sent_headers(headers)), b""))
+
+
+def _request_line(line: bytes) -> tuple[str, str, str, str]:
+    """Return the method, path, query and version of a request.
+
+    Raises:
+        _UnreadableError: it is not HTTP/1.
+    """
+    if (parts := _REQUEST_LINE.fullmatch(line.decode("latin-1"))) is None:
+        raise _UnreadableError(400, "illegal request line")
+    method, target, version = parts.groups()
+    if version[0] != "1":
+        raise _UnreadableError(505, f"HTTP/{version} is not supported; use HTTP/1.1")
+    if target[0] != "/" and method != "CONNECT" and "://" in target:  # as sent to a proxy
+        target = "/" + target.partition("://")[2].partition("/")[2]
+    return method, *path_and_query(target), version
+
+
+_REPLY_STARTS = Memo(_reply_start)
+_REQUEST_LINES = Memo(_request_line)
+
+
+def _head_of(line: bytes, headers: dict[str, str]) -> HttpHead:
     """Return the head of a request.
 
     Raises:
         _UnreadableError: it is not HTTP/1, or a proxy might read it otherwise.
     """
-    if (parts := _REQUEST_LINE.fullmatch(line)) is None:
-        raise _UnreadableError(400, "illegal request line")
-    method, target, version = parts.groups()
-    if version[0] != "1":
-        raise _UnreadableError(505, f"HTTP/{version} is not supported; use HTTP/1.1")
+    method, path, query, version = _REQUEST_LINES[line]
     is_chunked, is_old = "transfer-encoding" in headers, version == "1.0"
     if is_chunked and is_old:
         raise _UnreadableError(400, "Transfer-Encoding needs HTTP/1.1")
     if ", " in headers["host"] if "host" in headers else not is_old:
         raise _UnreadableError(400, "send one Host header")
-    if target[0] != "/" and method != "CONNECT" and "://" in target:  # as sent to a proxy
-        target = "/" + target.partition("://")[2].partition("/")[2]
-    path, query = path_and_query(target)
     follows = is_chunked or "content-length" in headers
-    waits = not is_old and _lists(headers, "expect", "100-continue")
+    waits = "expect" in headers and not is_old and _lists(headers, "expect", "100-continue")
     return HttpHead(method, path, query, version, headers, follows, waits)

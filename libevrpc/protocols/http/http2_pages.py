@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any, Protocol
 
 from libevrpc.errors import Errno, RpcError
-from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import (
     STREAM_UNSENT_BYTES,
@@ -22,12 +21,15 @@ from libevrpc.protocols.engine import (
 )
 from libevrpc.protocols.events import Handshake, Rejected, Request
 from libevrpc.protocols.http.event_stream import EVENTS_REPLY
+from libevrpc.protocols.http.memo import Memo
 from libevrpc.protocols.http.messages import (
+    BARE_STATUSES,
+    Headers,
     HttpHead,
     HttpReply,
     HttpRequest,
-    altered_headers,
     path_and_query,
+    sent_headers,
 )
 from libevrpc.protocols.http.pages import MonitorPage, Upgrade
 from libevrpc.protocols.http.routes import (
@@ -80,7 +82,7 @@ class Exchange:
     def method_name(self) -> tuple[str, str] | None:
         """The service and the method that its path names; None for a page."""
         if isinstance(self.target, HttpCall) and self.target.page is None:
-            return self.target.service, self.target.method
+            return self.target.head.name
         return None
 
 
@@ -93,7 +95,11 @@ class Http2Pages(ServerEngine):
     __slots__ = ("_replies", "_routes", "carrier")
 
     features = Features(
-        metadata=True, compression=True, ordered=True, call_buffer_bytes=STREAM_UNSENT_BYTES
+        metadata=True,
+        compression=True,
+        ordered=True,
+        events=True,
+        call_buffer_bytes=STREAM_UNSENT_BYTES,
     )
 
     def __init__(
@@ -181,19 +187,20 @@ class Http2Pages(ServerEngine):
         self._send(exchange.stream_id, exchange.head, reply)
 
     def _send(self, stream_id: int, head: HttpHead, reply: HttpReply) -> None:
-        fields = self._fields_of(head, reply, has_length=True)
+        fields = self._fields_of(head, reply)
+        if reply.status not in BARE_STATUSES:
+            fields.append(("content-length", str(len(reply.body))))
         self._replies.send_reply(stream_id, fields, reply.sent_body(head.method))
 
-    def _fields_of(self, head: HttpHead, reply: HttpReply, has_length: bool) -> list[Field]:
-        fields = [(":status", str(reply.status))]
-        for raw_name, value in self._routes.as_sent(head, reply).sent_headers(has_length):
-            if (name := raw_name.decode().lower()) not in CONNECTION_HEADERS and name != "te":
-                fields.append((name, value.decode("latin-1")))
-        return fields
+    def _fields_of(self, head: HttpHead, reply: HttpReply) -> list[Field]:
+        return [
+            (":status", str(reply.status)),
+            *_FIELDS[self._routes.cors.headers_for(head, reply)],
+        ]
 
     def accept_stream(self, request: Request) -> None:
         """See `ServerEngine`."""
-        fields = self._fields_of(request.state[1].head, EVENTS_REPLY, has_length=False)
+        fields = self._fields_of(request.state[1].head, EVENTS_REPLY)
         self._replies.begin_events(request.stream_id, fields)
 
     def decode(self, entry: Callee, request: Request) -> Any:
@@ -202,12 +209,9 @@ class Http2Pages(ServerEngine):
 
     def encode(
         self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
-    ) -> Response:
+    ) -> bytes | Response:
         """See `ServerEngine`."""
-        response = self._routes.encode(entry, request, result, extras)
-        if extras is not None and request.streams is None:
-            warn_of_lost_metadata("http", altered_headers(response.data))
-        return response
+        return self._routes.encode(entry, request, result, extras)
 
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`."""
@@ -216,7 +220,20 @@ class Http2Pages(ServerEngine):
                 self.accept_stream(request)
             if self._replies.end_events(request.stream_id, last_event_of(outcome)):
                 return
-        self._send(request.correlation_id, request.state[1].head, reply_of_outcome(outcome))
+        self._send(
+            request.correlation_id, request.state[1].head, reply_of_outcome(request, outcome)
+        )
+
+
+def _reply_fields(headers: Headers) -> tuple[Field, ...]:
+    """Return those headers of a reply that HTTP/2 allows."""
+    fields = [
+        (name.decode().lower(), value.decode("latin-1")) for name, value in sent_headers(headers)
+    ]
+    return tuple(each for each in fields if each[0] not in CONNECTION_HEADERS and each[0] != "te")
+
+
+_FIELDS = Memo(_reply_fields)
 
 
 def _fault_of(fields: list[Field]) -> str:

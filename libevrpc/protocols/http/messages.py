@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from itertools import chain, repeat
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -13,6 +14,9 @@ _ENGINE_HEADERS: Final = frozenset({"connection", "content-length", "host", "tra
 """Headers that a page cannot set: they decide where a message ends."""
 BARE_STATUSES: Final = (204, 304)
 """Statuses that have no body (RFC 9110, 6.4.1)."""
+
+Headers = tuple[tuple[str, str], ...]
+"""The names and values of a reply's headers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,21 +105,9 @@ class HttpReply:
 
     def __post_init__(self) -> None:
         body: Any = self.body  # pages may be written without type hints
-        texts = all(isinstance(each, str) for header in self.headers for each in header)
+        texts = all(map(isinstance, chain.from_iterable(self.headers), repeat(str)))
         if not (200 <= self.status <= 599 and isinstance(body, bytes) and texts):
             raise ValueError(f"no HTTP reply: status {self.status!r}, headers {self.headers!r}")
-
-    def sent_headers(self, has_length: bool = True) -> list[tuple[bytes, bytes]]:
-        """Return the headers that HTTP allows, each value in one line, and Content-Length.
-
-        Not for users.
-        """
-        headers = [
-            (name.encode(), _one_line(value)) for name, value in self.headers if _is_allowed(name)
-        ]
-        if has_length and self.status not in BARE_STATUSES:
-            headers.append((b"Content-Length", b"%d" % len(self.body)))
-        return headers
 
     def sent_body(self, method: str) -> bytes:
         """Return the body that answers a request with this method. Not for users."""
@@ -137,6 +129,11 @@ class HttpReply:
         body = re.sub(r"[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", body)
         kind = ("Content-Type", "application/json")
         return HttpReply(status, body.encode(errors="replace"), (kind, *headers))
+
+
+def sent_headers(headers: Headers) -> list[tuple[bytes, bytes]]:
+    """Return the headers that HTTP allows, each value in one line."""
+    return [(name.encode(), _one_line(value)) for name, value in headers if _is_allowed(name)]
 
 
 def altered_headers(reply: HttpReply) -> list[str]:

@@ -1,13 +1,13 @@
 """What an HTTP request asks for, and its reply; the same for HTTP/1 and HTTP/2.
 
 An engine passes the head of a request to `HttpRoutes.find`, reads the body, and then serves the
-`Target`. `call_mapping` has how a call is expressed in HTTP; `HttpReply.sent_headers` and
-`sent_body` have what of a reply is sent.
+`Target`. `call_mapping` has how a call is expressed in HTTP; `sent_headers` and `HttpReply.sent_body`
+have what of a reply is sent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextvars import Context
 from dataclasses import dataclass, replace
 from functools import partial
@@ -17,6 +17,7 @@ from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.encoding.protobufs import JSON_FOR_HTTP, ContentType
 from libevrpc.errors import Errno, RpcError
 from libevrpc.observe.failures import get_logger
+from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.observe.oneline import visible
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import (
@@ -31,6 +32,7 @@ from libevrpc.protocols.events import RESPONSE_STREAM, Head, PageRequest, Reject
 from libevrpc.protocols.http.call_mapping import (
     ERROR_HEADER,
     META_PREFIX,
+    TIMEOUT_HEADER,
     bearer_of,
     compression_of,
     content_type_of,
@@ -44,32 +46,42 @@ from libevrpc.protocols.http.call_mapping import (
     timeout_ms_of,
     utf8_json,
 )
-from libevrpc.protocols.http.cors import Preflights, with_cors_headers
+from libevrpc.protocols.http.cors import Cors
 from libevrpc.protocols.http.event_stream import accepts_events, status_event
-from libevrpc.protocols.http.messages import HttpHead, HttpReply, HttpRequest
+from libevrpc.protocols.http.memo import Memo
+from libevrpc.protocols.http.messages import (
+    Headers,
+    HttpHead,
+    HttpReply,
+    HttpRequest,
+    altered_headers,
+)
 from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
 
 log = get_logger(__name__)
 
 DEBUG_PATHS: Final = ("/debug/services", "/debug/tinyrpc", "/debug/geerpc")
 """Where the list of services is: at our own path, and at those of TinyRPC and gee-rpc."""
+_CALL_HEADERS: Final = ("content-type", "content-encoding", TIMEOUT_HEADER, "grpc-timeout")
+"""With the path, they decide the `HttpCall` of a request."""
+_RESULT_HEADERS: Final[Mapping[int, Headers]] = {
+    each: (("Content-Type", media_type_of(each)),)
+    for each in (ContentType.JSON, ContentType.PROTOBUF, ContentType.MSGPACK)
+}
 
 
 @dataclass(frozen=True, slots=True)
 class HttpCall:
-    """A call as the head of its request describes it.
+    """A call as the head of its request describes it. Many requests may share one.
 
     Attributes:
-        service, method: as in the path.
-        content_type: of the body, and of the reply.
+        head: the service and the method as in the path, and the content type of body and reply.
         compression: of the body.
         timeout_ms: how long the caller waits; 0: not given.
         page: the page that the method answers; None for a plain call.
     """
 
-    service: str
-    method: str
-    content_type: int = 0
+    head: Head
     compression: int = 0
     timeout_ms: int = 0
     page: MethodPage | None = None
@@ -89,13 +101,17 @@ StartPage = Callable[[Page, HttpRequest, Callable[[HttpReply], object], int | st
 
 
 class HttpRoutes:
-    """Finds what a request asks for, and adds the built-in pages: one per server. Thread-safe."""
+    """Finds what a request asks for, and adds the built-in pages: one per server. Thread-safe.
 
-    __slots__ = ("_context", "_preflights", "_start_page")
+    Attributes:
+        cors: gives each reply the headers with which it is sent.
+    """
+
+    __slots__ = ("_context", "_start_page", "cors")
 
     def __init__(self, context: AdapterContext, start_page: StartPage) -> None:
         self._context = context
-        self._preflights = Preflights(context.cors_origins)
+        self.cors = Cors(context.cors_origins)
         pages = context.pages
         pages.stopping = context.stopping
         self._start_page = start_page
@@ -115,7 +131,7 @@ class HttpRoutes:
 
     def find(self, head: HttpHead) -> Target:
         """Return what a request asks for, or the reply that refuses it."""
-        if head.method == "OPTIONS" and (reply := self._preflights.reply_to(head)):
+        if head.method == "OPTIONS" and (reply := self.cors.preflight_reply(head)):
             return reply
         pages = self._context.pages
         upgrade = pages.upgrades.get(head.path)
@@ -126,7 +142,8 @@ class HttpRoutes:
             return upgrade or HttpReply.text(404, text)
         route = pages.routes.get(head.path)
         if route is None:
-            return self._built_in(head) or self._call(head)
+            built_in = self._built_in(head) if head.method in ("GET", "HEAD") else None
+            return built_in or self._call(head)
         if head.method == "OPTIONS":
             return _options(route.answers)
         found = route.answers.get("GET" if head.method == "HEAD" else head.method)
@@ -135,13 +152,11 @@ class HttpRoutes:
         if not route.public and (refused := self._token_error(head)):
             return refused
         if isinstance(found, MethodPage):
-            return HttpCall(found.service, found.method, page=found)
+            return HttpCall(Head(found.service, found.method), page=found)
         return found
 
     def _built_in(self, head: HttpHead) -> Target | None:
         pages = self._context.pages
-        if head.method not in ("GET", "HEAD"):
-            return None
         if head.path not in pages.monitors:
             return pages.probes.get(head.path)
         # Only here does a password count: a browser also adds it to the requests of other sites.
@@ -162,8 +177,8 @@ class HttpRoutes:
         """Return the call of a path `/pkg.Service/Method`, or its refusal."""
         if not self._context.takes_http_calls:
             return refusal(Errno.NO_SERVICE, f"no page {head.path} here")
-        service, _, method = head.path[1:].rpartition("/")
-        if not (head.path.startswith("/") and service and method) or "/" in service:
+        name, call = _CALLS[head.path, *map(head.headers.get, _CALL_HEADERS)]
+        if name is None:
             text = f"no page {head.path} here; calls are POST /package.Service/Method"
             if (
                 head.path[1:] in self._context.pages.menu
@@ -172,14 +187,13 @@ class HttpRoutes:
                 text = f"no page {head.path} here: the setting monitor_pages is off"
             return refusal(Errno.NO_SERVICE, text)
         if head.method != "POST":
-            if missing := self._missing(head, service, method):
+            if missing := self._missing(head, *name):
                 return missing
             if head.method == "OPTIONS":
                 return _options(("POST",))
             return _not_allowed(head.method, ("POST",))
-        call = _call_of(head, service, method)
         if isinstance(call, HttpReply):  # a wrong path is the first thing to report
-            return self._missing(head, service, method) or call
+            return self._missing(head, *name) or call
         return call
 
     def _missing(self, head: HttpHead, service: str, method: str) -> HttpReply | None:
@@ -198,24 +212,19 @@ class HttpRoutes:
             return self._token_error(head)
         return target if isinstance(target, HttpReply) else None
 
-    def as_sent(self, head: HttpHead | None, reply: HttpReply) -> HttpReply:
-        """Add the headers that all replies get; `head` is None for an unreadable request."""
-        origins = self._context.cors_origins
-        return with_cors_headers(origins, head, reply) if origins and head is not None else reply
-
     def offer_stream(self, request: Request, stream_id: int) -> None:
         """Let the request of a call offer a stream, if its caller accepts events."""
         call, http = request.state
-        if call.page is not None or call.content_type != ContentType.JSON:
+        if call.page is not None or call.head.content_type != ContentType.JSON:
             return
-        entry = self._context.find_method(call.service, call.method)
+        entry = self._context.find_method(*call.head.name)
         if isinstance(entry, MissingMethod) or entry.streams != RESPONSE_STREAM:
             return
         if accepts_events(http.head):
             request.streams = RESPONSE_STREAM
             request.stream_id = stream_id
             # The messages of a stream are encoded by this type. `decode` has that of the request.
-            request.head.content_type = self._reply_type(entry, request)
+            request.head = Head(*call.head.name, self._reply_type(entry, request))
 
     def rejected(self, engine: ServerEngine, reply: HttpReply, path: str) -> Rejected | None:
         """Return the event that counts the refusal of a call; None: `reply` is no such refusal."""
@@ -237,17 +246,18 @@ class HttpRoutes:
         call, http = request.state
         if call.page is not None:
             return call.page.arguments(http), {}
-        payload = decompress(
-            call.compression, request.payload, self._context.limits.inflated_bytes_max
-        )
-        if call.content_type == ContentType.JSON:
+        payload = request.payload
+        if call.compression:
+            payload = decompress(call.compression, payload, self._context.limits.inflated_bytes_max)
+        content_type = call.head.content_type
+        if content_type == ContentType.JSON:
             payload = utf8_json(payload)
-        return entry.decode(payload, call.content_type)
+        return entry.decode(payload, content_type)
 
     def encode(
         self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
-    ) -> Response:
-        """Return the reply of a result, for `reply_of_outcome`; see `ServerEngine.encode`."""
+    ) -> bytes | Response:
+        """Return what `reply_of_outcome` needs of a result; see `ServerEngine.encode`."""
         call: HttpCall = request.state[0]
         http: HttpRequest = request.state[1]
         if call.page is not None:  # `body_bytes_max` does not limit a page
@@ -257,22 +267,24 @@ class HttpRoutes:
             status = status_event(None, {key: str(value) for key, value in fields.items()})
             return Response(len(status), status)
         body = entry.encode(result, self._reply_type(entry, request))
-        headers = [("Content-Type", media_type_of(call.content_type))]
-        if extras is not None:
-            headers += [
-                (META_PREFIX.title() + key, str(value))
-                for key, value in extras.response_fields.items()
-            ]
-            accepted = http.head.headers.get("accept-encoding", "")
-            if extras.compress_type == CompressType.GZIP and "gzip" in accepted:
-                headers.append(("Content-Encoding", "gzip"))
-                body = compress(CompressType.GZIP, body)
-        return Response(len(body), HttpReply(200, body, tuple(headers)))
+        if extras is None:
+            return body
+        headers = list(_RESULT_HEADERS[call.head.content_type])
+        headers += [
+            (META_PREFIX.title() + key, str(value)) for key, value in extras.response_fields.items()
+        ]
+        accepted = http.head.headers.get("accept-encoding", "")
+        if extras.compress_type == CompressType.GZIP and "gzip" in accepted:
+            headers.append(("Content-Encoding", "gzip"))
+            body = compress(CompressType.GZIP, body)
+        reply = HttpReply(200, body, tuple(headers))
+        warn_of_lost_metadata("http", altered_headers(reply))
+        return Response(len(body), reply)
 
     def _reply_type(self, entry: Callee, request: Request) -> int:
         call, http = request.state
-        if call.content_type != ContentType.JSON:
-            return int(call.content_type)
+        if call.head.content_type != ContentType.JSON:
+            return int(call.head.content_type)
         if entry.shape is None:  # a protobuf service
             return json_type_of(http.head.headers, self._context.json_names)
         return JSON_FOR_HTTP if entry.shape.checked else ContentType.JSON
@@ -283,19 +295,21 @@ def request_of(
 ) -> Request:
     """Return the event of a call whose request is whole; its `state` is `(call, http)`."""
     headers = http.head.headers
-    head = Head(call.service, call.method, call.content_type)
-    request = Request(engine, head, correlation_id, call.timeout_ms, http.body)
+    request = Request(engine, call.head, correlation_id, call.timeout_ms, http.body)
     request.user_fields = metadata_of(headers)
     request.state = (call, http)
-    request.token = bearer_of(headers) or None
     request.compress_type = call.compression
-    request.log_id = log_id_of(headers)
+    if "authorization" in headers:
+        request.token = bearer_of(headers) or None
+    if "log-id" in headers:
+        request.log_id = log_id_of(headers)
     return request
 
 
-def reply_of_outcome(outcome: Outcome) -> HttpReply:
+def reply_of_outcome(request: Request, outcome: Outcome) -> HttpReply:
     """Return the reply of a call that has ended."""
-    assert not isinstance(outcome, bytes)
+    if isinstance(outcome, bytes):
+        return HttpReply(200, outcome, _RESULT_HEADERS[request.head.content_type])
     reply: HttpReply = error_reply(outcome) if isinstance(outcome, RpcError) else outcome.data
     return reply
 
@@ -324,23 +338,41 @@ def reply_of_page(page: Page, request: HttpRequest) -> HttpReply:
         return refusal(Errno.INTERNAL, f"page failed: {type(exc).__name__}")
 
 
-def _call_of(head: HttpHead, service: str, method: str) -> HttpCall | HttpReply:
+def _described(key: tuple[Any, ...]) -> tuple[tuple[str, str] | None, HttpCall | HttpReply]:
+    """Return the method that a path names, if any, and the call of a POST with these headers.
+
+    Args:
+        key: the path, and the value or None for each of `_CALL_HEADERS`.
+    """
+    path, *values = key
+    service, _, method = path[1:].rpartition("/")
+    is_named = path.startswith("/") and service and method and "/" not in service
+    pairs = zip(_CALL_HEADERS, values, strict=True)
+    headers = {name: value for name, value in pairs if value is not None}
+    return (service, method) if is_named else None, _call_of(headers, service, method)
+
+
+_CALLS = Memo(_described)
+"""Pages, services and tokens change while a server runs, so each request looks these up itself."""
+
+
+def _call_of(headers: Mapping[str, str], service: str, method: str) -> HttpCall | HttpReply:
     """Return the call that a POST describes, or its refusal."""
-    content_type = content_type_of(head.headers.get("content-type"))
+    content_type = content_type_of(headers.get("content-type"))
     if content_type is None:
-        given = head.headers.get("content-type", "no Content-Type")
+        given = headers.get("content-type", "no Content-Type")
         text = f"{given}: send Content-Type: application/json"
         reply = refusal(Errno.BAD_REQUEST, text, status=415)
         return _with(reply, "Accept-Post", "application/json, application/x-protobuf")
-    compression = compression_of(head.headers.get("content-encoding"))
+    compression = compression_of(headers.get("content-encoding"))
     if compression is None:
-        given = head.headers["content-encoding"]
+        given = headers["content-encoding"]
         reply = refusal(Errno.BAD_REQUEST, f"Content-Encoding {given}: send gzip", status=415)
         return _with(reply, "Accept-Encoding", "gzip, deflate")
-    timeout_ms = timeout_ms_of(head.headers)
+    timeout_ms = timeout_ms_of(headers)
     if timeout_ms is None:
         return refusal(Errno.BAD_REQUEST, "no time-out: write X-Timeout-Ms: 1500 (1 or more)")
-    return HttpCall(service, method, content_type, compression, timeout_ms)
+    return HttpCall(Head(service, method, content_type), compression, timeout_ms)
 
 
 def _options(methods: Collection[str]) -> HttpReply:

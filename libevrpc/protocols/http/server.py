@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.pieces import Frame
-from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.engine import Callee, Features, Outcome, ReplyExtras, Response, ServerEngine
 from libevrpc.protocols.events import (
@@ -24,14 +23,13 @@ from libevrpc.protocols.events import (
 )
 from libevrpc.protocols.http.call_mapping import bearer_of, is_from_brpc
 from libevrpc.protocols.http.event_stream import COMMENT, EVENTS_REPLY, message_event
-from libevrpc.protocols.http.http1 import CONTINUE, HttpConnection, probe_http
+from libevrpc.protocols.http.http1 import CONTINUE, REQUEST_STARTS, HttpConnection, probe_http
 from libevrpc.protocols.http.messages import (
     HttpFault,
     HttpHead,
     HttpLimits,
     HttpReply,
     HttpRequest,
-    altered_headers,
 )
 from libevrpc.protocols.http.pages import MonitorPage, Upgrade
 from libevrpc.protocols.http.routes import (
@@ -72,10 +70,13 @@ class HttpServer(ServerEngine):
         "_last_stream_id",
         "_routes",
         "_stream_id",
+        "_stream_parts",
         "_target",
     )
 
-    features = Features(metadata=True, compression=True, ordered=True, closes_by_reply=True)
+    features = Features(
+        metadata=True, compression=True, ordered=True, closes_by_reply=True, events=True
+    )
 
     def __init__(self, context: AdapterContext, routes: HttpRoutes) -> None:
         super().__init__(limits := context.limits)
@@ -89,6 +90,7 @@ class HttpServer(ServerEngine):
         self._held: bytearray | None = None  # what has arrived since a call began to run
         self._last_stream_id = 0
         self._stream_id = 0  # of the stream whose events are being sent
+        self._stream_parts: list[bytes] = []  # `data_to_send` makes one chunk of them
         self._awaits_room = False
 
     # -- requests ---------------------------------------------------------------------------
@@ -110,7 +112,7 @@ class HttpServer(ServerEngine):
             self._held += data
         elif connection.closing:
             return
-        elif not connection.begun and self._target is not None:
+        elif not (connection.begun or self._target is None or data.startswith(REQUEST_STARTS)):
             self._switch(data)  # the last request is answered, and any protocol may follow
         else:
             connection.receive(data)
@@ -144,14 +146,15 @@ class HttpServer(ServerEngine):
     def _on_head(self, head: HttpHead) -> None:
         """Find what a request asks for; refuse it at once if its body would be read in vain."""
         target = self._target = self._routes.find(head)
-        refused = self._routes.early_refusal(head, target)
         is_long = int(head.headers.get("content-length", "0")) > REFUSED_BODY_BYTES_MAX
-        if refused is not None and (head.waits or is_long or "transfer-encoding" in head.headers):
+        if not (head.waits or is_long or "transfer-encoding" in head.headers):
+            return
+        if (refused := self._routes.early_refusal(head, target)) is not None:
             self._refuse(refused, head.path if head.method == "POST" else None)
         elif head.waits:
             self.output.append(CONTINUE)
             self.events.append(Handshake(bearer_of(head.headers), precedes_call=True))
-        elif is_long or "transfer-encoding" in head.headers:  # the body may take long to arrive
+        else:  # the body may take long to arrive
             self.events.append(Handshake(bearer_of(head.headers)))
 
     def _on_request(self, request: HttpRequest) -> None:
@@ -192,8 +195,8 @@ class HttpServer(ServerEngine):
         """Send the one answer to the request, and go on with what came behind it."""
         connection = self._connection
         close = close or self._is_last(connection.head)
-        reply = self._routes.as_sent(connection.head, reply)
-        self.output.append(connection.respond(reply, close=close))
+        headers = self._routes.cors.headers_for(connection.head, reply)
+        self.output.append(connection.respond(reply, headers, close=close))
         self._go_on()
 
     def _go_on(self) -> None:
@@ -236,12 +239,9 @@ class HttpServer(ServerEngine):
 
     def encode(
         self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
-    ) -> Response:
+    ) -> bytes | Response:
         """See `ServerEngine`."""
-        response = self._routes.encode(entry, request, result, extras)
-        if extras is not None and request.streams is None:
-            warn_of_lost_metadata("http", altered_headers(response.data))
-        return response
+        return self._routes.encode(entry, request, result, extras)
 
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`."""
@@ -253,10 +253,11 @@ class HttpServer(ServerEngine):
                 self.accept_stream(request)
         self._last_stream_id += 1  # No stream of this request can be accepted any more.
         if not self._stream_id:
-            self._answer(reply_of_outcome(outcome))
+            self._answer(reply_of_outcome(request, outcome))
             return
         self._stream_id = 0
-        self.output.append(connection.part(last_event_of(outcome)) + connection.end_body())
+        self._stream_parts.append(last_event_of(outcome))
+        self.output.append(self._take_chunk() + connection.end_body())
         self._go_on()
 
     # -- server-sent events -----------------------------------------------------------------
@@ -266,8 +267,8 @@ class HttpServer(ServerEngine):
         if request.stream_id == self._last_stream_id and not self._stream_id:
             self._stream_id = request.stream_id
             head = self._connection.head
-            reply = self._routes.as_sent(head, EVENTS_REPLY)
-            self.output.append(self._connection.begin_body(reply, close=self._is_last(head)))
+            headers = self._routes.cors.headers_for(head, EVENTS_REPLY)
+            self.output.append(self._connection.begin_body(headers, close=self._is_last(head)))
 
     def has_room(self, stream_id: int) -> bool:
         """See `Engine`. There is no window, so only the transport can be full."""
@@ -284,14 +285,21 @@ class HttpServer(ServerEngine):
             self.events.append(Writable(self._stream_id))
         output = self.output
         self.output = []
+        if self._stream_parts:
+            output.append(self._take_chunk())
         return output
+
+    def _take_chunk(self) -> bytes:
+        data = b"".join(self._stream_parts)
+        self._stream_parts.clear()
+        return self._connection.part(data)
 
     def send_message(self, stream_id: int, data: bytes) -> None:
         """See `Engine`."""
         if stream_id == self._stream_id:
-            self.output.append(self._connection.part(message_event(data)))
+            self._stream_parts.append(message_event(data))
 
     def keep_alive(self) -> None:
         """See `ServerEngine`."""
         if self._stream_id:
-            self.output.append(self._connection.part(COMMENT))
+            self._stream_parts.append(COMMENT)

@@ -9,8 +9,9 @@ from math import inf
 from typing import Any
 
 from libevrpc.call.binding import Binding
-from libevrpc.call.stream import ServerStream
+from libevrpc.call.stream import BurstStream, ServerStream
 from libevrpc.clock import monotonic_s
+from libevrpc.compat import Rule
 from libevrpc.errors import Errno, ProtocolError, RpcError
 from libevrpc.gen.internal_pb2 import ProcessesResponse
 from libevrpc.native import replaceable
@@ -373,7 +374,11 @@ class Session(SessionCore):
 
     def open_stream(self, request: Request) -> ServerStream:
         """See `TableOwner`."""
-        return ServerStream(self._engines.binding_of(request.engine), request)
+        binding = self._engines.binding_of(request.engine)
+        edition = self.calls.settings.edition
+        if request.engine.features.events and Rule.EVENTS_SHARE_WRITES.holds(edition):
+            return BurstStream(binding, request)
+        return ServerStream(binding, request)
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `TableOwner`."""
