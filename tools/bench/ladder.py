@@ -11,13 +11,14 @@
     make ladder ARGS="--rungs streams"      # a gRPC stream among 500 and among 5,000 open ones
     make ladder ARGS="--rungs channels"     # a new channel for each call, beside grpcio's
     make ladder ARGS="--rungs rust"         # gRPC beside pygrpc-native; needs h2load
+    make ladder ARGS="--rungs web"          # JSON calls and events beside FastAPI and Litestar
     make ladder ARGS=--instructions         # by callgrind; about 20 s for each rung
     make ladder ARGS=--list
 
 A rung is the echo of 32 bytes with one thing changed. Its servers and its client are processes of
-their own, on loopback; each reply is checked. The figures of `stream` are for one message; those
-of open streams are for the whole life of one, with two echoes. The Pydantic order has one size,
-whatever `--bytes` is.
+their own, on loopback; each reply is checked. The figures of `stream` and of events are for one
+message; those of open streams are for the whole life of one, with two echoes. The Pydantic order
+has one size, whatever `--bytes` is.
 
 Only the servers tune malloc for long messages. LIBEVRPC_CLIENT_KEEP_FREED_BYTES=64MiB tunes the
 client too, and LIBEVRPC_SERVER_KEEP_FREED_BYTES=0 leaves the servers untuned.
@@ -54,10 +55,11 @@ from pathlib import Path
 from typing import Any
 
 from rungs import PROTO, RUNGS, SETS
+from web_rungs import events_at_once
 
 ANSWER_S = 300.0
 """Longest wait for a line of a child."""
-BARE_CLIENTS = "http", "h2load"
+BARE_CLIENTS = "http", "h2load", "web"
 """They belong to no framework, so their cost is not shown."""
 
 
@@ -126,7 +128,7 @@ class Running:
         count = 3 if registry else 1
         self.servers = [Child(stack, given, "server", name, registry) for _ in range(count)]
         self.client = Child(stack, given, "client", name, registry or self.servers[0].address)
-        self._batch = RUNGS[name].streams or given.in_flight
+        self._batch = RUNGS[name].streams or events_at_once(RUNGS[name]) or given.in_flight
 
     def window(self, calls: float) -> dict[str, float]:
         """Make about so many calls; return the cost of one for each side."""

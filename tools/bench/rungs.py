@@ -27,6 +27,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import uvloop
+import web_rungs
 
 TIMEOUT_S = 60.0
 RECEIVE_BYTES = 64 * 1024
@@ -59,7 +60,7 @@ class Rung:
     Attributes:
         features: words, separated by blanks.
         rival: the grpcio rung that does the same work; for an array the rung with its bytes, and
-            for a Pydantic model FastAPI.
+            for a Pydantic model or plain HTTP FastAPI.
         server, client: keys of `SERVERS` and `CLIENTS`. A `drop-in` is of `libevrpc.grpc`, and
             `rust` is the server of pygrpc-native.
         streams: so many are open at once, and the cost is that of one; 0: the rung makes calls.
@@ -185,7 +186,20 @@ TYPED = {
     "proxy-bytes": Rung("typed service, --bytes as bytes", "typed bytes", "proxy-bytes"),
     "proxy-array": Rung("the same as a numpy array of float32", "typed array", "proxy-bytes"),
 }
-RUNGS = FEATURES | GRPC | OPEN_STREAMS | NEW_CHANNELS | BESIDE_RUST | TYPED
+WEB = {
+    f"{prefix}-{name}": Rung(
+        f"{about}, by {server}", f"web {features}", f"fastapi-{name}", server, "web"
+    )
+    for name, features, about in (
+        ("plain", "", "a JSON call"),
+        ("async", "async", "the same with an async handler"),
+        ("browser", "async browser", "the same from a browser, with a token and CORS"),
+        ("burst", "burst", "a server-sent event in a burst"),
+        ("paced", "paced", "a server-sent event of paced streams"),
+    )
+    for prefix, server in (("web", "ours"), ("fastapi", "fastapi"), ("litestar", "litestar"))
+}
+RUNGS = FEATURES | GRPC | OPEN_STREAMS | NEW_CHANNELS | BESIDE_RUST | TYPED | WEB
 SETS = {
     "typed": ["dataclass", "proxy", "proxy-timeout", "fastapi", "pydantic"],
     "features": [*FEATURES, "grpc-in", "grpc-out"],
@@ -193,6 +207,7 @@ SETS = {
     "streams": [*OPEN_STREAMS],
     "channels": [*NEW_CHANNELS],
     "rust": [*BESIDE_RUST],
+    "web": [*WEB],
 }
 """Names for several rungs."""
 
@@ -280,6 +295,8 @@ def backend_stub(rung: Rung, descriptor: Any, stack: ExitStack) -> Any:
 
 def our_server(rung: Rung, registry: str, stack: ExitStack) -> str:
     """Start a server of libevrpc; return its address."""
+    if "web" in rung:
+        return str(stack.enter_context(web_rungs.our_server(rung)).address)
     from rung_evrpc import AsyncRungBase, RungBase
     from rung_pb2 import DESCRIPTOR, Text
 
@@ -434,6 +451,8 @@ def fastapi_server(rung: Rung, registry: str, stack: ExitStack) -> str:
 
     order.__annotations__ = dict.fromkeys(("order", "return"), echoed_type(rung))
     (app := FastAPI()).post("/order")(order)
+    if "web" in rung:
+        app = web_rungs.fastapi_app(rung)
     sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
     sock.bind(("127.0.0.1", 0))
     sock.listen()
@@ -442,8 +461,9 @@ def fastapi_server(rung: Rung, registry: str, stack: ExitStack) -> str:
     return f"127.0.0.1:{sock.getsockname()[1]}"
 
 
-SERVERS = {
+SERVERS: dict[str, Callable[[Rung, str, ExitStack], str]] = {
     "fastapi": fastapi_server,
+    "litestar": lambda rung, registry, stack: web_rungs.start_litestar(rung),
     "ours": our_server,
     "grpcio": grpcio_server,
     "drop-in": grpcio_server,
@@ -755,7 +775,7 @@ def h2load_client(rung: Rung, target: str, work: Work) -> Load:
     return load
 
 
-CLIENTS = {
+CLIENTS: dict[str, Callable[[Rung, str, Work], Load]] = {
     "ours": our_client,
     "grpcio": grpcio_client,
     "drop-in": grpcio_client,
@@ -763,6 +783,7 @@ CLIENTS = {
     "h2load": h2load_client,
     "http": http_client,
     "httpx": httpx_client,
+    "web": lambda rung, target, work: web_rungs.client(rung, target, work.in_flight, work.text),
 }
 
 

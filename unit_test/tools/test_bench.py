@@ -47,3 +47,16 @@ def test_the_ladder_compares_rungs_with_their_rivals() -> None:
     rivals = {"grpcio", "grpcio-production", "grpcio-aio-500", "fastapi-pydantic"}
     assert set(rungs) == {*chosen, "bare", *rivals}
     assert all(each[side]["cost"] > 0 for each in rungs.values() for side in ("server", "client"))
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_the_ladder_compares_json_calls_and_events_with_fastapi() -> None:
+    command = [sys.executable, str(TOOLS / "bench" / "ladder.py"), "--rounds", "1"]
+    run = subprocess.run(
+        [*command, "--rungs", "web-browser,web-burst"], capture_output=True, timeout=PATIENT_S
+    )
+    assert run.returncode == 0, run.stderr
+    rungs = json.loads(run.stdout.splitlines()[-1])["rungs"]
+    for name in ("web-browser", "web-burst", "fastapi-browser", "fastapi-burst"):
+        assert rungs[name]["server"]["cost"] > 0
