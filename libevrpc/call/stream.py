@@ -9,7 +9,7 @@ import logging
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from copy import copy
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
@@ -84,7 +84,6 @@ class Stream:
         self._error_known = False  # the program has got `_error`, or has caused it
         self._unconfirmed = False  # at the end: the peer may not have read all messages
         self._must_arrive = False  # sent messages are waited for even after an error
-        self._holds = False  # see `BurstStream`
         self._steps = 0
         self._first_read_s = 0.0  # when the program took the first message
         watch_forks(self)
@@ -189,9 +188,7 @@ class Stream:
     def check_length(self, data: bytes) -> None:
         """Raise RpcError if a message is too long. Not for users."""
         if len(data) > self._message_bytes_max:
-            text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
-            error = RpcError(StatusCode.INVALID_ARGUMENT, text)
-            raise error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)
+            raise self._too_long(data)
 
     def end(self, error: RpcError | None, *, drop: bool = False) -> None:
         """End the stream; the reader gets `error` after the messages, unless these are dropped.
@@ -255,6 +252,10 @@ class Stream:
             self._error_known = True
             raise copy(self._error)  # the stream must not keep the frames of its readers
 
+    def _too_long(self, data: bytes) -> RpcError:
+        text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
+        return RpcError(StatusCode.INVALID_ARGUMENT, text).over_grpc(StatusCode.RESOURCE_EXHAUSTED)
+
     def _writable(self) -> bool:
         if self._ended or self._sent_all:
             return True
@@ -264,15 +265,20 @@ class Stream:
         return bool(self._inbox) or self._received_all or self._ended
 
     def _put(self, data: bytes) -> None:
+        self._write(data)
+
+    def _write(self, data: bytes, holds: bool = False) -> None:
+        """Check a message and send it; with `holds`, leave it to the binding's next step."""
         if self._ended or self._sent_all:
             self._raise_error()
             raise RpcError(StatusCode.FAILED_PRECONDITION, "the stream takes no more messages")
         data = b"".join((data,))  # copies what its owner could change, and refuses text
-        self.check_length(data)
+        if len(data) > self._message_bytes_max:
+            raise self._too_long(data)
         assert self._binding is not None
         if self.compress_type:
             data = self._binding.engine.deflated(self._id, data, self.compress_type)
-        if self._holds:
+        if holds:
             self._binding.hold_message(self._id, data)
         else:
             self._binding.act(self._binding.engine.send_message, self._id, data, admitted=True)
@@ -373,7 +379,7 @@ class ServerStream(Stream):
     def _put(self, data: bytes) -> None:
         self.has_sent = True
         if not self.next_uncompressed:
-            super()._put(data)
+            self._write(data)
             return
         compress_type = self.compress_type
         self.compress_type = 0
@@ -381,7 +387,7 @@ class ServerStream(Stream):
         try:
             # The headers go first, or this message would decide for the later ones.
             self._binding.act(self._engine.send_headers, self._request, {}, compress_type)
-            super()._put(data)
+            self._write(data)
         finally:
             self.compress_type = compress_type
 
@@ -397,9 +403,9 @@ class BurstStream(ServerStream):
     _held_bytes = 0
     _will_send_held = False
 
-    async def send_async(self, data: bytes) -> None:
+    def send_async(self, data: bytes) -> Coroutine[Any, Any, None]:
         """See `Stream`."""
-        await self._when(self._writable, self._put_in_burst, data)
+        return self._when(self._writable, self._put_in_burst, data)
 
     def _put_in_burst(self, data: bytes) -> None:
         held_bytes = self._held_bytes + len(data)
@@ -410,11 +416,8 @@ class BurstStream(ServerStream):
             asyncio.get_running_loop().call_soon(self._send_held)
             self._will_send_held = True
         self._held_bytes = held_bytes if holds else 0
-        self._holds = holds
-        try:
-            self._put(data)
-        finally:
-            self._holds = False
+        self.has_sent = True
+        self._write(data, holds)
         self._burst_until_s = monotonic_s() + BURST_GAP_S
 
     def _send_held(self) -> None:
@@ -422,7 +425,8 @@ class BurstStream(ServerStream):
         with self._lock:
             self._burst_until_s = 0.0
             self._will_send_held = False
-            self._binding.send_held()
+            if not self._ended:  # else its end has sent them
+                self._binding.send_held()
 
 
 class ClientStream(Stream):
@@ -578,7 +582,7 @@ class ClientStream(Stream):
         return ready
 
     def _put(self, data: bytes) -> None:
-        super()._put(data)
+        self._write(data)
         assert self._binding is not None
         if not self.connected:
             # Even a message that forbids a retry is kept. Another thread reads `connected` without

@@ -12,7 +12,7 @@ import os
 import re
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import pairwise
+from itertools import pairwise, repeat
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -120,12 +120,15 @@ class Tokens:
         shown: the token to send: the first one of the file.
     """
 
-    __slots__ = ("_digests", "_firsts", "_names", "shown")
+    __slots__ = ("_compare", "_digests", "_firsts", "_names", "_sha256", "shown")
 
     def __init__(self, tokens: list[bytes], names: Sequence[str] = ()) -> None:
         """Take at least one token, and the name of each."""
         from hashlib import sha256  # loads OpenSSL, 4 MB, which a program without tokens saves
+        from hmac import compare_digest
 
+        self._sha256 = sha256
+        self._compare: Callable[[bytes, bytes], bool] = compare_digest
         self.shown = tokens[0]
         self._digests = [sha256(each).digest() for each in tokens]
         self._names = dict(zip(self._digests, names, strict=False))
@@ -136,25 +139,18 @@ class Tokens:
         """The names of those tokens that have one."""
         return set(self._names.values()) - {""}
 
-    def accept(self, shown: bytes) -> bool:
-        """Return whether a peer's token is one of these, in a time that does not depend on it."""
-        from hashlib import sha256
-        from hmac import compare_digest
+    def name_of(self, shown: bytes) -> str | None:
+        """Return the name of a peer's token, empty if it has none; None if it is not accepted.
 
-        digest = sha256(shown).digest()
-        return sum(compare_digest(digest, each) for each in self._digests) > 0
-
-    def name_of(self, shown: bytes) -> str:
-        """Return the name of an accepted token; empty if it has none."""
-        from hashlib import sha256
-
-        return self._names.get(sha256(shown).digest(), "")
+        The time of the comparison does not depend on the token.
+        """
+        digest = self._sha256(shown).digest()
+        matches = sum(map(self._compare, self._digests, repeat(digest)))
+        return self._names.get(digest, "") if matches else None
 
     def is_first(self, shown: bytes) -> bool:
         """Return True if a token is accepted, and no other one of its name stands before it."""
-        from hashlib import sha256
-
-        return sha256(shown).digest() in self._firsts
+        return self._sha256(shown).digest() in self._firsts
 
     def __repr__(self) -> str:
         return f"Tokens({len(self._digests)})"

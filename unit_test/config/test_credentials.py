@@ -109,10 +109,10 @@ def test_every_token_is_accepted_and_the_first_is_sent(tmp_path: Path) -> None:
     tokens = read_tokens(str(file_of(tmp_path, f"{SECRET}\n{SECRET}-2\n")))
     assert tokens is not None
     assert tokens.shown == SECRET.encode()
-    assert tokens.accept(SECRET.encode())
-    assert tokens.accept(f"{SECRET}-2".encode())
-    assert not tokens.accept(SECRET[:-1].encode())
-    assert not tokens.accept(b"")
+    assert tokens.name_of(SECRET.encode()) == ""
+    assert tokens.name_of(f"{SECRET}-2".encode()) == ""
+    assert tokens.name_of(SECRET[:-1].encode()) is None
+    assert tokens.name_of(b"") is None
     assert SECRET not in repr(tokens)
     assert read_tokens("") is None
 

@@ -35,6 +35,12 @@ def test_each_response_is_an_event_and_the_status_comes_last(site, protocol, han
     assert body.replace(b": ", b":") == b'data:{"response":"hi"}\n\n' + OK.replace(b": ", b":")
 
 
+def test_a_burst_arrives_whole_and_in_order(site, protocol, handler):
+    texts = [str(number) * (3000 if number % 50 == 7 else 1) for number in range(300)]
+    body = post(site, protocol, f"/Lists/{handler}", json.dumps([texts]).encode())
+    assert body == "".join(f'data: "{each}"\n\n' for each in texts).encode() + OK
+
+
 def test_the_status_has_the_error_or_the_metadata(site, protocol, handler):
     def behaviour(text, controller):
         controller.response_fields["tokens"] = "3"

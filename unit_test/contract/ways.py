@@ -109,6 +109,17 @@ class Handlers:
         yield self._run(value, controller)
 
 
+class Lists:
+    """Streams the items of a list."""
+
+    def Stream(self, items):
+        yield from items
+
+    async def AsyncStream(self, items):
+        for each in items:
+            yield each
+
+
 class Site(contextlib.ExitStack):
     """A server with the handlers as a protobuf service and as a plain object, and its clients."""
 
@@ -133,6 +144,7 @@ class Site(contextlib.ExitStack):
         self._settings |= settings | {"edition": client_edition}
         self._clients = {}
         self.add_services()
+        self.server.add_object(Lists())
         self.enter_context(self.server)
         self.address = self.server.address
         if DELAY_S:

@@ -1,5 +1,6 @@
 """Each shortcut gives the messages, values and errors of the general way."""
 
+import math
 import random
 from collections import OrderedDict
 from dataclasses import dataclass
@@ -43,6 +44,13 @@ class Unfit:
 
 
 @dataclass
+class Noted:
+    serial: int
+    note: str | None = None
+    share: float = 0.5
+
+
+@dataclass
 class Private(Link):
     owner: str = "secret"
 
@@ -50,6 +58,9 @@ class Private(Link):
 HINTS = TYPES | {
     "post_init": (list[Checked], lambda rng: [Checked(rng.randrange(1, 9))]),
     "unfit": (Unfit, lambda rng: Unfit()),
+    "null": (list[str | None], lambda rng: [None, rng.choice(["null", "é", "\x7f", "a"])]),
+    "nan": (dict[int, float | None], lambda rng: {1: None, 2: rng.choice([math.nan, math.inf])}),
+    "defaults": (Noted, lambda rng: rng.choice([Noted(1), Noted(2, "é", math.nan), {"serial": 3}])),
     "subclass": (Link, lambda rng: Private("a")),
 }
 

@@ -214,6 +214,7 @@ class DirectPlan(PackedPlan):
         self._decode = self.arguments.decoders[MSGPACK]
         self._classes = []
         self._has_defaults = False
+        self._has_floats = any(float in each.classes for each in forms_in(form))
         for each in _record_forms_in(form):
             if not each.record.is_dict:
                 self._classes.append(each.record.kind)
@@ -234,12 +235,14 @@ class DirectPlan(PackedPlan):
 
     def write_result(self, value: Value, how: Writing) -> bytes:
         """See `Plan`. Without defaults, validation notices each field that the encoder misses."""
-        if not self._has_defaults:
-            try:
+        try:
+            if self._has_defaults:
+                valid = self.validated_result(value, how)
+            else:
                 valid = self._decode(_pack(value))
-                return json_of(valid) if how.is_json else _pack(valid)
-            except _SHORTCUT_ERRORS:
-                pass
+            return json_of(valid, True, self._has_floats) if how.is_json else _pack(valid)
+        except _SHORTCUT_ERRORS:
+            pass
         return super().write_result(value, how)
 
 

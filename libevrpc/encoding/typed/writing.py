@@ -147,6 +147,7 @@ _for_validation = partial(
 )
 _for_other_encoder = partial(msgspec.to_builtins, builtin_types=BYTES, enc_hook=_other_type)
 _pack = msgspec.msgpack.Encoder(enc_hook=_other_type).encode
+_encode_json = msgspec.json.Encoder().encode
 _dump = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_other_type).encode
 
 
@@ -202,18 +203,24 @@ def to_partly_plain(value: Value) -> Plain:
     return _located(_for_validation, value)
 
 
-def json_of(value: Value) -> bytes:
-    """Do `to_bytes` for JSON, but raise one of `WRITE_ERRORS`, which names no part."""
-    plain = _for_json(value)
+def json_of(value: Value, is_native: bool = False, has_floats: bool = True) -> bytes:
+    """Do `to_bytes` for JSON, but raise one of `WRITE_ERRORS`, which names no part.
+
+    Args:
+        is_native: msgspec has decoded the value, and so can encode it as it is.
+        has_floats: it may have some.
+    """
+    plain = value if is_native else _for_json(value)
     # msgspec writes floats ten times as fast. Its text is used unless it may have a NaN, which has
     # become null, or a character that is to be escaped. It raises for a `Written` and a surrogate.
     try:
-        text = msgspec.json.encode(plain)
+        text = _encode_json(plain)
     except (TypeError, ValueError):
-        text = b"null"
-    if b"null" in text or b"\x7f" in text or not text.isascii():
-        return _dump(plain).encode()
-    return text
+        pass
+    else:
+        if text.isascii() and b"\x7f" not in text and not (has_floats and b"null" in text):
+            return text
+    return _dump(_for_json(value) if is_native else plain).encode()
 
 
 def _msgpack_of(value: Value) -> bytes:

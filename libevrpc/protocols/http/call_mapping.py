@@ -94,7 +94,7 @@ def utf8_json(body: bytes) -> bytes:
     Raises:
         RpcError: 1003, the bytes are no text in their encoding.
     """
-    encoding = json.detect_encoding(body)
+    encoding = "utf-8" if body[:2] == b'{"' else json.detect_encoding(body)
     if encoding == "utf-8":
         return body
     try:

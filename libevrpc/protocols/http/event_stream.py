@@ -32,7 +32,7 @@ def accepts_events(head: HttpHead) -> bool:
 
 def message_event(json: bytes) -> bytes:
     """Return the event of one response. In JSON, a line can end only between two tokens."""
-    return b"data: %b\n\n" % b"".join(json.splitlines())
+    return b"data: %b\n\n" % json.translate(None, b"\r\n")
 
 
 def status_event(error: RpcError | None, metadata: Mapping[str, str]) -> bytes:
@@ -43,3 +43,7 @@ def status_event(error: RpcError | None, metadata: Mapping[str, str]) -> bytes:
     else:
         status = {"code": "OK", "metadata": metadata} if metadata else {"code": "OK"}
     return b"event: status\n" + message_event(HttpReply.json(200, status).body)
+
+
+SUCCESS_EVENT: Final = status_event(None, {})
+"""The last event of a call that has succeeded without metadata."""

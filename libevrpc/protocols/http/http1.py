@@ -85,23 +85,6 @@ class _UnreadableError(Exception):
         self.status = status
 
 
-class _Headers:
-    """Collects what httptools reports of a head, as `HttpHead.headers` has it."""
-
-    __slots__ = ("found",)
-
-    def __init__(self) -> None:
-        self.found: dict[str, str] = {}
-
-    def on_header(self, raw_name: bytes, raw_value: bytes) -> None:
-        name, found = raw_name.decode().lower(), self.found
-        try:
-            value = raw_value.decode().rstrip(" \t")
-        except UnicodeDecodeError:
-            value = raw_value.decode("latin-1").rstrip(" \t")
-        found[name] = f"{found[name]}, {value}" if name in found else value
-
-
 class _Chunks:
     """Collects what httptools reports of a chunked body.
 
@@ -127,6 +110,23 @@ def _parse(parser: HttpResponseParser, data: bytes) -> None:
         parser.feed_data(data)
     except HttpParserError as exc:  # its texts quote nothing of the message, which may be secret
         raise _UnreadableError(400, str(exc)) from None
+
+
+def _headers_of(lines: list[bytes]) -> dict[str, str]:
+    """Return the lines that llhttp has accepted as `HttpHead.headers` has them.
+
+    It refuses folded lines, so each is a name, a colon and a value. A callback of httptools for
+    each of them would take three times as long.
+    """
+    found: dict[str, str] = {}
+    for line in lines:
+        try:
+            name, _, value = line.decode().partition(":")
+        except UnicodeDecodeError:
+            name, _, value = line.decode("latin-1").partition(":")
+        name, value = name.lower(), value.strip(" \t")
+        found[name] = f"{found[name]}, {value}" if name in found else value
+    return found
 
 
 class _Reader:
@@ -167,10 +167,9 @@ class _Reader:
         head, self.unread = bytes(data[: end.end()]), bytes(data[end.end() :])
         kept.clear()
         # Go's TinyRPC ends its lines with LF alone. RFC 9112 allows that in a head, not in chunks.
-        first, _, lines = head.replace(b"\r\n", b"\n").partition(b"\n")
-        headers = _Headers()
-        _parse(HttpResponseParser(headers), _NEUTRAL_LINE + lines.replace(b"\n", b"\r\n"))
-        return first, headers.found
+        first, *lines = head.replace(b"\r\n", b"\n").split(b"\n")
+        _parse(HttpResponseParser(None), _NEUTRAL_LINE + b"\r\n".join(lines))
+        return first, _headers_of(lines[:-2])
 
     def expect_body(self, headers: dict[str, str]) -> None:
         """Find how the body ends. llhttp has refused two lengths, and a length beside chunks."""
@@ -266,6 +265,7 @@ class HttpConnection:
         "_goes_on",
         "_limits",
         "_reader",
+        "_takes_chunks",
         "begun",
         "closing",
         "head",
@@ -275,6 +275,7 @@ class HttpConnection:
     def __init__(self, limits: HttpLimits) -> None:
         self._limits = limits
         self._reader = _Reader(limits)
+        self._takes_chunks = False
         self.closing = False
         self._begin()
 
@@ -349,11 +350,15 @@ class HttpConnection:
     def begin_body(self, headers: Headers, *, close: bool) -> bytes:
         """Return the head of a successful answer whose body follows in `part`s and `end_body`."""
         self._goes_on = self._goes_on and not close
+        # In HTTP/1.0, the end of the connection ends the body.
+        self._takes_chunks = self.head is not None and self.head.version != "1.0"
         coding = b"Transfer-Encoding: chunked\r\n" * self._takes_chunks
         return _REPLY_STARTS[200, headers] + coding + _CLOSE * (not self._goes_on) + b"\r\n"
 
-    def part(self, data: bytes) -> bytes:
-        """Return the bytes of a part of the body, which must not be empty."""
+    def part(self, pieces: list[bytes]) -> bytes:
+        """Empty a list, and return its bytes as a part of the body, which must not be empty."""
+        data = b"".join(pieces)
+        pieces.clear()
         return b"%x\r\n%b\r\n" % (len(data), data) if self._takes_chunks else data
 
     def end_body(self) -> bytes:
@@ -363,11 +368,6 @@ class HttpConnection:
         """
         self.closing = not self._goes_on
         return b"0\r\n\r\n" if self._takes_chunks else b""
-
-    @property
-    def _takes_chunks(self) -> bool:
-        """False for HTTP/1.0, where the end of the connection ends the body."""
-        return self.head is not None and self.head.version != "1.0"
 
     def rest(self) -> bytes:
         """Return what came behind the answered request, and expect the next one."""

@@ -1,8 +1,8 @@
 """What an HTTP request asks for, and its reply; the same for HTTP/1 and HTTP/2.
 
 An engine passes the head of a request to `HttpRoutes.find`, reads the body, and then serves the
-`Target`. `call_mapping` has how a call is expressed in HTTP; `sent_headers` and `HttpReply.sent_body`
-have what of a reply is sent.
+`Target`. `call_mapping` has how a call is expressed in HTTP; `sent_headers` and
+`HttpReply.sent_body` have what of a reply is sent.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from libevrpc.protocols.http.call_mapping import (
     utf8_json,
 )
 from libevrpc.protocols.http.cors import Cors
-from libevrpc.protocols.http.event_stream import accepts_events, status_event
+from libevrpc.protocols.http.event_stream import SUCCESS_EVENT, accepts_events, status_event
 from libevrpc.protocols.http.memo import Memo
 from libevrpc.protocols.http.messages import (
     Headers,
@@ -263,8 +263,10 @@ class HttpRoutes:
         if call.page is not None:  # `body_bytes_max` does not limit a page
             return Response(0, call.page.reply(http, result))
         if request.streams is not None:
-            fields = {} if extras is None else extras.response_fields
-            status = status_event(None, {key: str(value) for key, value in fields.items()})
+            status = SUCCESS_EVENT
+            if extras is not None:
+                fields = extras.response_fields
+                status = status_event(None, {key: str(value) for key, value in fields.items()})
             return Response(len(status), status)
         body = entry.encode(result, self._reply_type(entry, request))
         if extras is None:

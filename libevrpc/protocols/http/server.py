@@ -46,6 +46,8 @@ from libevrpc.protocols.http.routes import (
 
 REFUSED_BODY_BYTES_MAX: Final = 64 * 1024
 """The body of a refused request is read up to this length, so that its connection stays usable."""
+_ENDED: Final = RpcError(StatusCode.CANCELLED, "the call has ended")
+"""Ends the stream of an answered call. A stream raises only copies of it."""
 
 
 def http_adapter(context: AdapterContext, routes: HttpRoutes) -> ProtocolAdapter:
@@ -247,8 +249,7 @@ class HttpServer(ServerEngine):
         """See `ServerEngine`."""
         connection = self._connection
         if request.streams is not None:
-            ended = RpcError(StatusCode.CANCELLED, "the call has ended")
-            self.events.append(StreamClosed(request.stream_id, ended, drop=True))
+            self.events.append(StreamClosed(request.stream_id, _ENDED, drop=True))
             if not isinstance(outcome, RpcError):
                 self.accept_stream(request)
         self._last_stream_id += 1  # No stream of this request can be accepted any more.
@@ -257,7 +258,7 @@ class HttpServer(ServerEngine):
             return
         self._stream_id = 0
         self._stream_parts.append(last_event_of(outcome))
-        self.output.append(self._take_chunk() + connection.end_body())
+        self.output.append(connection.part(self._stream_parts) + connection.end_body())
         self._go_on()
 
     # -- server-sent events -----------------------------------------------------------------
@@ -286,13 +287,8 @@ class HttpServer(ServerEngine):
         output = self.output
         self.output = []
         if self._stream_parts:
-            output.append(self._take_chunk())
+            output.append(self._connection.part(self._stream_parts))
         return output
-
-    def _take_chunk(self) -> bytes:
-        data = b"".join(self._stream_parts)
-        self._stream_parts.clear()
-        return self._connection.part(data)
 
     def send_message(self, stream_id: int, data: bytes) -> None:
         """See `Engine`."""

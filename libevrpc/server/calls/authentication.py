@@ -58,9 +58,7 @@ class Authenticator:
         if not token:
             return None
         tokens = self.tokens()
-        if tokens and tokens.accept(token):
-            return tokens.name_of(token)
-        return None
+        return None if tokens is None else tokens.name_of(token)
 
 
 @dataclass(slots=True, eq=False, repr=False)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from httptools import HttpParserError, HttpResponseParser
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -116,6 +118,46 @@ def test_headers_are_read_as_people_write_them() -> None:
     ).head
     assert head.headers["x-a"] == "1, 2"
     assert head.headers["x-u"] == head.headers["x-l"] == "\xe9"
+
+
+_LINE_PARTS = [b"A", b"a", b"x-B", b":", b": ", b" ", b"\t", b"\r", b"\xc3\xa9", b"\xe9", b"\x0b"]
+_LINES = st.tuples(
+    st.sampled_from([b"A:", b"a: ", b"X-b:\t", b""]),
+    st.lists(st.sampled_from(_LINE_PARTS), min_size=1, max_size=4).map(b"".join),
+).map(b"".join)
+
+
+@given(st.lists(_LINES.filter(lambda line: line != b"\r"), max_size=4))
+def test_headers_are_those_that_httptools_reports(lines: list[bytes]) -> None:
+    reported: dict[str, list[str]] = {}
+
+    def on_header(name: bytes, value: bytes) -> None:
+        is_utf8 = value.decode(errors="ignore").encode() == value
+        text = value.decode("utf-8" if is_utf8 else "latin-1").rstrip(" \t")
+        reported.setdefault(name.decode().lower(), []).append(text)
+
+    block = b"\r\n".join([*lines, b"Host: a", b"", b""])
+    found = last_of(b"GET / HTTP/1.1\r\n" + block)
+    parser = HttpResponseParser(SimpleNamespace(on_header=on_header))
+    try:
+        parser.feed_data(b"HTTP/1.1 200 OK\r\n" + block)
+    except HttpParserError:
+        assert found.status == 400
+    else:
+        assert found.head.headers == {name: ", ".join(each) for name, each in reported.items()}
+
+
+@pytest.mark.parametrize("folded", [b"A: 1\r\n B: 2", b"A:\r\n\tB: 2", b"A: 1\n B: 2", b" A: 1"])
+def test_a_folded_line_is_refused(folded: bytes) -> None:
+    assert last_of(b"GET / HTTP/1.1\r\n%b\r\nHost: a\r\n\r\n" % folded).status == 400
+
+
+def test_a_request_leaves_nothing_to_the_next_one() -> None:
+    connection = HttpConnection(HttpLimits(body_bytes_max=5))
+    for data in (POST, CHUNKED, POST, CHUNKED, CHUNKED):
+        assert all_of(connection, data) == all_of(HttpConnection(LIMITS), data)
+        connection.respond(OK)
+        assert connection.rest() == b""
 
 
 def test_bare_line_feeds_and_empty_lines_before_a_request_are_taken() -> None:

@@ -1,0 +1,187 @@
+"""In edition 0.4, the events that an async handler yields in quick succession share a write."""
+
+import asyncio
+import json
+import math
+import threading
+from collections.abc import AsyncIterator
+from contextlib import closing, contextmanager
+
+import pytest
+from h2 import events
+
+import libevrpc
+from libevrpc import testing
+from libevrpc.call import stream
+from libevrpc.call.binding import Binding
+from unit_test.protocols.http.http_peer import JSON, HttpPeer
+from unit_test.support.http2 import Peer
+from unit_test.support.rpc import WAIT_S, wait_until
+
+pytestmark = [pytest.mark.live, pytest.mark.parametrize("version", ["1.1", "2"])]
+HEADERS = {"content-type": "application/json", "accept": "*/*"}
+
+
+@libevrpc.service
+class Model:
+    def __init__(self):
+        self.blocked = threading.Event()
+        self.over = threading.Event()
+        self.closed = threading.Event()
+        self.sent = 0
+
+    async def burst(self, count: int, size: int, then: str) -> AsyncIterator[str]:
+        try:
+            for self.sent in range(count):
+                yield str(self.sent).ljust(size)
+            if then == "wait":
+                await asyncio.Event().wait()
+            if then == "pause and block":
+                await asyncio.sleep(0)
+            if then.endswith("block"):
+                self.blocked.set()
+                self.over.wait(3 * WAIT_S)
+        finally:
+            self.closed.set()
+
+    def one(self) -> str:
+        return "one"
+
+
+class Reader:
+    """Makes calls on one connection; `data` has what has arrived of all their bodies."""
+
+    def __init__(self, peer, version):
+        self._peer = peer
+        self._link = Peer(peer.sock) if version == "2" else None
+        self.data = b""
+
+    def post(self, method, *arguments, timeout_ms=10**6):
+        body = json.dumps(arguments).encode()
+        if self._link is None:
+            headers = f"{JSON}Accept: */*\r\nX-Timeout-Ms: {timeout_ms}\r\n"
+            self._peer.post(f"/Model/{method}", body, headers)
+        else:
+            headers = HEADERS | {"x-timeout-ms": str(timeout_ms)}
+            self._link.begin("POST", f"/Model/{method}", headers, body)
+            self._peer.send(self._link.data_to_send())
+
+    def until(self, text):
+        while text not in self.data:
+            if self._link is None:
+                data = self._peer.sock.recv(2**20)
+                assert data
+                self.data += data
+                continue
+            for each in self._link.until(events.DataReceived):
+                if isinstance(each, events.DataReceived):
+                    self.data += each.data
+                    self._link.acknowledge_received_data(len(each.data), each.stream_id)
+
+    def numbers(self):
+        return [int(each.partition(b'"')[0]) for each in self.data.split(b'data: "')[1:]]
+
+
+@pytest.fixture(autouse=True)
+def writes(monkeypatch):
+    """How many events each write has had. No pause of the machine ends a burst."""
+    counts, send = [], Binding._send  # noqa: SLF001
+
+    def counting(self, frame, *others):
+        if count := bytes(frame).count(b'data: "'):
+            counts.append(count)
+        return send(self, frame, *others)
+
+    monkeypatch.setattr(Binding, "_send", counting)
+    monkeypatch.setattr(stream, "BURST_GAP_S", math.inf)
+    return counts
+
+
+@contextmanager
+def serving(version, edition="0.4"):
+    with (
+        testing.serve(model := Model(), edition=edition) as served,
+        closing(HttpPeer(served.address)) as peer,
+    ):
+        try:
+            yield model, Reader(peer, version)
+        finally:
+            model.over.set()
+
+
+def test_the_first_event_has_its_own_write_and_the_others_leave_at_the_next_await(version, writes):
+    with serving(version) as (_, reader):
+        reader.post("burst", 200, 0, "wait")
+        reader.until(b'"199"')
+    assert reader.numbers() == list(range(200))
+    assert writes[0] == 1
+    assert len(writes) < 20
+    assert max(writes) <= stream.STEPS_PER_TURN  # Other tasks have had their turns.
+
+
+def test_edition_0_3_writes_each_event_at_once(version, writes):
+    with serving(version, "0.3") as (_, reader):
+        reader.post("burst", 20, 0, "block")
+        reader.until(b'"19"')
+    assert writes == [1] * 20
+
+
+def test_events_that_are_apart_are_written_at_once(version, writes, monkeypatch):
+    monkeypatch.setattr(stream, "BURST_GAP_S", 0.0)
+    with serving(version) as (_, reader):
+        reader.post("burst", 20, 0, "block")
+        reader.until(b'"19"')
+    assert writes == [1] * 20
+
+
+def test_a_pause_sends_a_burst_before_the_handler_blocks(version):
+    with serving(version) as (model, reader):
+        reader.post("burst", 5, 0, "pause and block")
+        reader.until(b'"4"')
+        assert not model.closed.is_set()
+
+
+def test_a_deadline_sends_the_events_of_a_blocked_handler_before_the_status(version):
+    with serving(version) as (model, reader):
+        reader.post("burst", 1, 0, "")  # A first call is slow, and might expire before it starts.
+        reader.until(b'"OK"')
+        model.closed.clear()
+        reader.data = b""
+        reader.post("burst", 5, 0, "block", timeout_ms=500)
+        reader.until(b"DEADLINE_EXCEEDED")
+        assert not model.closed.is_set()
+    assert reader.numbers() == list(range(5))
+    assert reader.data.index(b'"4"') < reader.data.index(b"DEADLINE_EXCEEDED")
+
+
+def test_a_blocked_handler_holds_no_reply_of_another_call(version):
+    with serving(version) as (model, reader):
+        reader.post("burst", 5, 0, "block")
+        assert model.blocked.wait(WAIT_S)
+        reader.post("one")
+        if version == "1.1":  # Its replies have the order of the requests.
+            model.over.set()
+        reader.until(b'"one"')
+    assert reader.numbers() == list(range(5))
+
+
+def test_only_so_much_of_a_burst_waits(version, writes):
+    with serving(version) as (_, reader):
+        reader.post("burst", 13, stream.BURST_BYTES_MAX // 4, "block")
+        reader.until(b'"12 ')
+    assert max(writes) <= 4
+
+
+def test_a_reader_that_stops_holds_the_handler_and_one_that_leaves_cancels_it(version):
+    with serving(version) as (model, reader):
+        reader.post("burst", 10**6, 4000, "")
+        wait_until(lambda: model.sent)
+        before = 0
+        while before < (before := model.sent):  # The handler still makes progress.
+            threading.Event().wait(0.1)
+            assert model.sent < 10_000
+        assert not model.closed.is_set()
+        reader.until(b'"%d ' % (before + 100))
+        assert reader.numbers()[:before] == list(range(before))
+        reader._peer.close()  # noqa: SLF001
+        assert model.closed.wait(WAIT_S)
