@@ -73,7 +73,7 @@ class Rung:
     client: str = "ours"
     streams: int = 0
 
-    def __contains__(self, feature: str) -> bool:
+    def __contains__(self, feature: object) -> bool:
         return feature in self.features.split()
 
 

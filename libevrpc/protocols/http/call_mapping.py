@@ -94,6 +94,7 @@ def utf8_json(body: bytes) -> bytes:
     Raises:
         RpcError: 1003, the bytes are no text in their encoding.
     """
+    # Nearly every body begins so, and no other encoding has these two bytes first.
     encoding = "utf-8" if body[:2] == b'{"' else json.detect_encoding(body)
     if encoding == "utf-8":
         return body

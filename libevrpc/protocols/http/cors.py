@@ -48,14 +48,12 @@ class Cors:
         )
         return HttpReply(204, b"", allowed)
 
-    def headers_for(self, head: HttpHead | None, reply: HttpReply) -> Headers:
-        """Return the headers of a reply, and those that let a named origin read it.
+    def with_headers(self, head: HttpHead | None, own: Headers) -> Headers:
+        """Return the headers of a reply, followed by those that let a named origin read it.
 
         Args:
             head: of the request; None if that is unreadable.
         """
-        # A page may give lists, which cannot be the key of a `Memo`.
-        own: Headers = tuple(map(tuple, reply.headers))  # type: ignore[arg-type]
         if not self._origins or head is None:
             return own
         for name, _ in own:

@@ -25,7 +25,9 @@ from libevrpc.protocols.http.messages import (
     HttpLimits,
     HttpReply,
     HttpRequest,
+    SentReply,
     path_and_query,
+    sent_body,
     sent_headers,
 )
 
@@ -329,31 +331,29 @@ class HttpConnection:
         self._reader.expect_body(self.head.headers)
         return self.head
 
-    def respond(
-        self, reply: HttpReply, headers: Headers | None = None, *, close: bool = False
-    ) -> bytes:
+    def respond(self, reply: HttpReply | SentReply, *, close: bool = False) -> bytes:
         """Return the bytes of the one answer.
 
         Args:
             reply: status, headers and body; headers that HTTP forbids are left out.
-            headers: sent in place of those of the reply.
             close: end the connection though it could go on.
         """
         self.whole = True
         self.closing = close or not self._goes_on
-        start = _REPLY_STARTS[reply.status, reply.headers if headers is None else headers]
+        start = _REPLY_STARTS[reply.status, reply.headers]
         has_length = reply.status not in BARE_STATUSES
         length = b"Content-Length: %d\r\n" % len(reply.body) if has_length else b""
-        body = reply.sent_body(self.head.method if self.head else "")
+        body = sent_body(reply, self.head.method if self.head else "")
         return b"".join((start, length, _CLOSE * self.closing, b"\r\n", body))
 
-    def begin_body(self, headers: Headers, *, close: bool) -> bytes:
-        """Return the head of a successful answer whose body follows in `part`s and `end_body`."""
+    def begin_body(self, reply: SentReply, *, close: bool) -> bytes:
+        """Return the head of an answer whose body follows in `part`s, up to `end_body`."""
         self._goes_on = self._goes_on and not close
         # In HTTP/1.0, the end of the connection ends the body.
         self._takes_chunks = self.head is not None and self.head.version != "1.0"
         coding = b"Transfer-Encoding: chunked\r\n" * self._takes_chunks
-        return _REPLY_STARTS[200, headers] + coding + _CLOSE * (not self._goes_on) + b"\r\n"
+        start = _REPLY_STARTS[reply.status, reply.headers]
+        return start + coding + _CLOSE * (not self._goes_on) + b"\r\n"
 
     def part(self, pieces: list[bytes]) -> bytes:
         """Empty a list, and return its bytes as a part of the body, which must not be empty."""

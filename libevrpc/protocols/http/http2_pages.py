@@ -28,7 +28,9 @@ from libevrpc.protocols.http.messages import (
     HttpHead,
     HttpReply,
     HttpRequest,
+    SentReply,
     path_and_query,
+    sent_body,
     sent_headers,
 )
 from libevrpc.protocols.http.pages import MonitorPage, Upgrade
@@ -39,7 +41,6 @@ from libevrpc.protocols.http.routes import (
     last_event_of,
     page_token_of,
     refusal,
-    reply_of_outcome,
     reply_of_page,
     request_of,
 )
@@ -178,29 +179,23 @@ class Http2Pages(ServerEngine):
         self.carrier.events.append(Handshake())
         if head.method == "POST" and (rejected := self._routes.rejected(self, reply, head.path)):
             self.carrier.events.append(rejected)
-        self._send(exchange.stream_id, head, reply)
+        self._send(exchange.stream_id, head, self._routes.as_sent(head, reply))
 
     def _answer_page(self, exchange: Exchange, token: bytes | None, reply: HttpReply) -> None:
         self.carrier.events.append(Handshake(token))
         if not self._replies.has_room_for(exchange.stream_id, len(reply.body), SHORT_BYTES):
             reply = refusal(Errno.OVERCROWDED, "too many responses wait (unsent_bytes_max)")
-        self._send(exchange.stream_id, exchange.head, reply)
+        self._send(exchange.stream_id, exchange.head, self._routes.as_sent(exchange.head, reply))
 
-    def _send(self, stream_id: int, head: HttpHead, reply: HttpReply) -> None:
-        fields = self._fields_of(head, reply)
+    def _send(self, stream_id: int, head: HttpHead, reply: SentReply) -> None:
+        fields = _fields_of(reply)
         if reply.status not in BARE_STATUSES:
             fields.append(("content-length", str(len(reply.body))))
-        self._replies.send_reply(stream_id, fields, reply.sent_body(head.method))
-
-    def _fields_of(self, head: HttpHead, reply: HttpReply) -> list[Field]:
-        return [
-            (":status", str(reply.status)),
-            *_FIELDS[self._routes.cors.headers_for(head, reply)],
-        ]
+        self._replies.send_reply(stream_id, fields, sent_body(reply, head.method))
 
     def accept_stream(self, request: Request) -> None:
         """See `ServerEngine`."""
-        fields = self._fields_of(request.state[1].head, EVENTS_REPLY)
+        fields = _fields_of(self._routes.as_sent(request.state[1].head, EVENTS_REPLY))
         self._replies.begin_events(request.stream_id, fields)
 
     def decode(self, entry: Callee, request: Request) -> Any:
@@ -220,9 +215,8 @@ class Http2Pages(ServerEngine):
                 self.accept_stream(request)
             if self._replies.end_events(request.stream_id, last_event_of(outcome)):
                 return
-        self._send(
-            request.correlation_id, request.state[1].head, reply_of_outcome(request, outcome)
-        )
+        reply = self._routes.reply_of_outcome(request, outcome)
+        self._send(request.correlation_id, request.state[1].head, reply)
 
 
 def _reply_fields(headers: Headers) -> tuple[Field, ...]:
@@ -234,6 +228,10 @@ def _reply_fields(headers: Headers) -> tuple[Field, ...]:
 
 
 _FIELDS = Memo(_reply_fields)
+
+
+def _fields_of(reply: SentReply) -> list[Field]:
+    return [(":status", str(reply.status)), *_FIELDS[reply.headers]]
 
 
 def _fault_of(fields: list[Field]) -> str:

@@ -109,10 +109,6 @@ class HttpReply:
         if not (200 <= self.status <= 599 and isinstance(body, bytes) and texts):
             raise ValueError(f"no HTTP reply: status {self.status!r}, headers {self.headers!r}")
 
-    def sent_body(self, method: str) -> bytes:
-        """Return the body that answers a request with this method. Not for users."""
-        return b"" if method == "HEAD" or self.status in BARE_STATUSES else self.body
-
     @staticmethod
     def text(status: int, text: str, *headers: tuple[str, str]) -> HttpReply:
         """Return a reply with a plain-text body."""
@@ -129,6 +125,20 @@ class HttpReply:
         body = re.sub(r"[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", body)
         kind = ("Content-Type", "application/json")
         return HttpReply(status, body.encode(errors="replace"), (kind, *headers))
+
+
+@dataclass(slots=True)
+class SentReply:
+    """A reply on its way to an engine, with all its headers. Unlike a page's, it needs no check."""
+
+    status: int
+    body: bytes
+    headers: Headers
+
+
+def sent_body(reply: HttpReply | SentReply, method: str) -> bytes:
+    """Return the body that answers a request with this method."""
+    return b"" if method == "HEAD" or reply.status in BARE_STATUSES else reply.body
 
 
 def sent_headers(headers: Headers) -> list[tuple[bytes, bytes]]:

@@ -1,8 +1,8 @@
 """What an HTTP request asks for, and its reply; the same for HTTP/1 and HTTP/2.
 
 An engine passes the head of a request to `HttpRoutes.find`, reads the body, and then serves the
-`Target`. `call_mapping` has how a call is expressed in HTTP; `sent_headers` and
-`HttpReply.sent_body` have what of a reply is sent.
+`Target`. `call_mapping` has how a call is expressed in HTTP; `sent_headers` and `sent_body` have
+what of a reply is sent.
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ from libevrpc.protocols.http.messages import (
     HttpHead,
     HttpReply,
     HttpRequest,
+    SentReply,
     altered_headers,
 )
 from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
@@ -101,17 +102,13 @@ StartPage = Callable[[Page, HttpRequest, Callable[[HttpReply], object], int | st
 
 
 class HttpRoutes:
-    """Finds what a request asks for, and adds the built-in pages: one per server. Thread-safe.
+    """Finds what a request asks for, and adds the built-in pages: one per server. Thread-safe."""
 
-    Attributes:
-        cors: gives each reply the headers with which it is sent.
-    """
-
-    __slots__ = ("_context", "_start_page", "cors")
+    __slots__ = ("_context", "_cors", "_start_page")
 
     def __init__(self, context: AdapterContext, start_page: StartPage) -> None:
         self._context = context
-        self.cors = Cors(context.cors_origins)
+        self._cors = Cors(context.cors_origins)
         pages = context.pages
         pages.stopping = context.stopping
         self._start_page = start_page
@@ -131,7 +128,7 @@ class HttpRoutes:
 
     def find(self, head: HttpHead) -> Target:
         """Return what a request asks for, or the reply that refuses it."""
-        if head.method == "OPTIONS" and (reply := self.cors.preflight_reply(head)):
+        if head.method == "OPTIONS" and (reply := self._cors.preflight_reply(head)):
             return reply
         pages = self._context.pages
         upgrade = pages.upgrades.get(head.path)
@@ -211,6 +208,21 @@ class HttpRoutes:
         if isinstance(target, HttpCall):
             return self._token_error(head)
         return target if isinstance(target, HttpReply) else None
+
+    def as_sent(self, head: HttpHead | None, reply: HttpReply) -> SentReply:
+        """Add the headers that all replies get; `head` is None for an unreadable request."""
+        # A page may give lists, which cannot be the key of a `Memo`.
+        own = tuple([(name, value) for name, value in reply.headers])
+        return SentReply(reply.status, reply.body, self._cors.with_headers(head, own))
+
+    def reply_of_outcome(self, request: Request, outcome: Outcome) -> SentReply:
+        """Return the reply of a call that has ended."""
+        head: HttpHead = request.state[1].head
+        if isinstance(outcome, bytes):
+            own = _RESULT_HEADERS[request.head.content_type]
+            return SentReply(200, outcome, self._cors.with_headers(head, own))
+        reply = error_reply(outcome) if isinstance(outcome, RpcError) else outcome.data
+        return self.as_sent(head, reply)
 
     def offer_stream(self, request: Request, stream_id: int) -> None:
         """Let the request of a call offer a stream, if its caller accepts events."""
@@ -306,14 +318,6 @@ def request_of(
     if "log-id" in headers:
         request.log_id = log_id_of(headers)
     return request
-
-
-def reply_of_outcome(request: Request, outcome: Outcome) -> HttpReply:
-    """Return the reply of a call that has ended."""
-    if isinstance(outcome, bytes):
-        return HttpReply(200, outcome, _RESULT_HEADERS[request.head.content_type])
-    reply: HttpReply = error_reply(outcome) if isinstance(outcome, RpcError) else outcome.data
-    return reply
 
 
 def last_event_of(outcome: Outcome) -> bytes:

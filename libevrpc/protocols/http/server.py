@@ -30,6 +30,7 @@ from libevrpc.protocols.http.messages import (
     HttpLimits,
     HttpReply,
     HttpRequest,
+    SentReply,
 )
 from libevrpc.protocols.http.pages import MonitorPage, Upgrade
 from libevrpc.protocols.http.routes import (
@@ -39,7 +40,6 @@ from libevrpc.protocols.http.routes import (
     last_event_of,
     page_token_of,
     refusal,
-    reply_of_outcome,
     reply_of_page,
     request_of,
 )
@@ -194,11 +194,13 @@ class HttpServer(ServerEngine):
         self._answer(reply)
 
     def _answer(self, reply: HttpReply, *, close: bool = False) -> None:
+        self._send(self._routes.as_sent(self._connection.head, reply), close)
+
+    def _send(self, reply: SentReply, close: bool) -> None:
         """Send the one answer to the request, and go on with what came behind it."""
         connection = self._connection
         close = close or self._is_last(connection.head)
-        headers = self._routes.cors.headers_for(connection.head, reply)
-        self.output.append(connection.respond(reply, headers, close=close))
+        self.output.append(connection.respond(reply, close=close))
         self._go_on()
 
     def _go_on(self) -> None:
@@ -254,7 +256,7 @@ class HttpServer(ServerEngine):
                 self.accept_stream(request)
         self._last_stream_id += 1  # No stream of this request can be accepted any more.
         if not self._stream_id:
-            self._answer(reply_of_outcome(request, outcome))
+            self._send(self._routes.reply_of_outcome(request, outcome), False)
             return
         self._stream_id = 0
         self._stream_parts.append(last_event_of(outcome))
@@ -268,8 +270,8 @@ class HttpServer(ServerEngine):
         if request.stream_id == self._last_stream_id and not self._stream_id:
             self._stream_id = request.stream_id
             head = self._connection.head
-            headers = self._routes.cors.headers_for(head, EVENTS_REPLY)
-            self.output.append(self._connection.begin_body(headers, close=self._is_last(head)))
+            reply = self._routes.as_sent(head, EVENTS_REPLY)
+            self.output.append(self._connection.begin_body(reply, close=self._is_last(head)))
 
     def has_room(self, stream_id: int) -> bool:
         """See `Engine`. There is no window, so only the transport can be full."""
