@@ -236,7 +236,7 @@ class HttpRoutes:
             request.streams = RESPONSE_STREAM
             request.stream_id = stream_id
             # The messages of a stream are encoded by this type. `decode` has that of the request.
-            request.head = Head(*call.head.name, self._reply_type(entry, request))
+            request.head = Head(request.service, request.method, self._reply_type(entry, request))
 
     def rejected(self, engine: ServerEngine, reply: HttpReply, path: str) -> Rejected | None:
         """Return the event that counts the refusal of a call; None: `reply` is no such refusal."""
