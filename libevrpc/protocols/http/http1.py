@@ -118,7 +118,7 @@ def _headers_of(lines: list[bytes]) -> dict[str, str]:
     """Return the lines that llhttp has accepted as `HttpHead.headers` has them.
 
     It refuses folded lines, so each is a name, a colon and a value. A callback of httptools for
-    each of them would take three times as long.
+    each of them would take much longer.
     """
     found: dict[str, str] = {}
     for line in lines:
@@ -126,7 +126,7 @@ def _headers_of(lines: list[bytes]) -> dict[str, str]:
             name, _, value = line.decode().partition(":")
         except UnicodeDecodeError:
             name, _, value = line.decode("latin-1").partition(":")
-        name, value = name.lower(), value.strip(" \t")
+        name, value = name.lower(), value.strip(" \t\r")
         found[name] = f"{found[name]}, {value}" if name in found else value
     return found
 
@@ -168,10 +168,13 @@ class _Reader:
             raise _UnreadableError(431, f"first line and headers are too long: {text}")
         head, self.unread = bytes(data[: end.end()]), bytes(data[end.end() :])
         kept.clear()
+        first, _, block = head.partition(b"\n")
+        lines = block.split(b"\n")
         # Go's TinyRPC ends its lines with LF alone. RFC 9112 allows that in a head, not in chunks.
-        first, *lines = head.replace(b"\r\n", b"\n").split(b"\n")
-        _parse(HttpResponseParser(None), _NEUTRAL_LINE + b"\r\n".join(lines))
-        return first, _headers_of(lines[:-2])
+        if block.count(b"\r") != len(lines) - 1:  # llhttp refuses a CR that has no LF
+            block = block.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
+        _parse(HttpResponseParser(None), _NEUTRAL_LINE + block)
+        return first.removesuffix(b"\r"), _headers_of(lines[:-2])
 
     def expect_body(self, headers: dict[str, str]) -> None:
         """Find how the body ends. llhttp has refused two lengths, and a length beside chunks."""

@@ -219,6 +219,8 @@ def test_connect_hands_over_what_came_behind_it() -> None:
         (CHUNKED_HEAD.replace(b"chunked", "chun\u212aed".encode()), 501),
         (CHUNKED_HEAD.replace(b"Encoding:", b"Encoding :"), 400),
         (CHUNKED_HEAD.replace(b"a\r\n", b"a\r"), 400),
+        (b"GET / HTTP/1.1\r\nHost: a\nX-A: 1\rX-B: 2\r\n\r\n", 400),
+        (b"GET / HTTP/1.1\r\nHost: a\r\r\n\n", 400),
         (POST.replace(b"Length: 5", b"Length: 5\r\nContent-Length: 4"), 400),
         (POST.replace(b"Length: 5", b"Length: +5"), 400),
         (POST.replace(b"Length: 5", b"Length:"), 400),
