@@ -346,7 +346,7 @@ def test_failures_of_a_clients_interceptor_end_the_call_and_are_raised(rpc_serve
 def test_a_message_that_is_sent_while_its_try_is_refused_reaches_the_next_try(
     served, monkeypatch, wire
 ):
-    put, offer = Stream._put, ClientStream.offer  # noqa: SLF001
+    put, offer = Stream._write, ClientStream.offer  # noqa: SLF001
     has_room, is_retried, was_put = (threading.Event() for _ in range(3))
     offers = []
 
@@ -374,7 +374,7 @@ def test_a_message_that_is_sent_while_its_try_is_refused_reaches_the_next_try(
 
     on_bytes = Session.on_bytes
     monkeypatch.setattr(Session, "on_bytes", receive_late)
-    monkeypatch.setattr(Stream, "_put", put_late)
+    monkeypatch.setattr(Stream, "_write", put_late)
     monkeypatch.setattr(ClientStream, "offer", note_offer)
     with RpcClient(served.address, wire=wire, eager_requests=True) as client:
         stub = client.stub(KINDS)

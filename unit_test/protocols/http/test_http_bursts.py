@@ -3,11 +3,13 @@
 import asyncio
 import json
 import math
+import ssl
 import threading
 from collections.abc import AsyncIterator
 from contextlib import closing, contextmanager
 
 import pytest
+import trustme
 from h2 import events
 
 import libevrpc
@@ -98,11 +100,13 @@ def writes(monkeypatch):
 
 
 @contextmanager
-def serving(version, edition="0.4"):
+def serving(version, edition="0.4", trust=None, **settings):
     with (
-        testing.serve(model := Model(), edition=edition) as served,
+        testing.serve(model := Model(), edition=edition, **settings) as served,
         closing(HttpPeer(served.address)) as peer,
     ):
+        if trust is not None:
+            peer.sock = trust.wrap_socket(peer.sock, server_hostname="127.0.0.1")
         try:
             yield model, Reader(peer, version)
         finally:
@@ -117,6 +121,17 @@ def test_the_first_event_has_its_own_write_and_the_others_leave_at_the_next_awai
     assert writes[0] == 1
     assert len(writes) < 20
     assert max(writes) <= stream.STEPS_PER_TURN  # Other tasks have had their turns.
+
+
+def test_a_burst_shares_its_writes_over_tls(version, writes, tmp_path):
+    (issuer := trustme.CA()).configure_trust(trust := ssl.create_default_context())
+    issuer.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "own")
+    (tmp_path / "own").chmod(0o600)
+    with serving(version, trust=trust, tls_cert_file=str(tmp_path / "own")) as (_, reader):
+        reader.post("burst", 200, 0, "wait")
+        reader.until(b'"199"')
+    assert reader.numbers() == list(range(200))
+    assert len(writes) < 20
 
 
 def test_edition_0_3_writes_each_event_at_once(version, writes):
