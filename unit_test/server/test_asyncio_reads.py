@@ -147,6 +147,17 @@ def test_an_idle_server_gets_its_loop_back_and_keeps_no_descriptor():
         wait_until(lambda: len(os.listdir("/proc/self/fd")) == descriptors)
 
 
+def test_async_calls_alone_do_not_keep_the_loop_on_a_worker(no_takeover, readers, monkeypatch):
+    monkeypatch.setattr(executors, "TAKEOVER_S", NEVER_S)
+    with Site() as site:
+        wait_until(lambda: site.call("plain") and "work" in readers[-1])
+        readers.clear()
+        for _ in range(100):
+            site.call("echo")
+        assert "work" in readers[0]
+        assert readers[-1] == "libevrpc-asyncio"
+
+
 def test_other_calls_alone_do_not_keep_the_loop_on_asyncio(monkeypatch):
     monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", 0.3)
     with Site() as site, contextlib.closing(Raw(site.server.address)) as raw:

@@ -41,6 +41,9 @@ looks the same as a handler that blocks."""
 _AFTER_RECALL_S = 1.0
 """For so long, a loop that an inline handler has recalled from the asyncio loop stays with its pool
 thread. Otherwise a mix of both kinds of calls would move the loop for each of them."""
+_TASKS_FOR_RECALL = 64
+"""After so many async calls in a row, a worker gives a loop back, so that the asyncio loop can get
+it. With fewer, a mix of both kinds of calls would move the loop too often."""
 _STOPPED = "the server's workers have stopped"
 _INLINE_BYTES_MAX = 64 * 1024
 """Longest payload that is decoded on the pool thread where it may be JSON, which is slow."""
@@ -160,8 +163,8 @@ class Executors:
         """Start the calls of this turn; return when to be called again at the latest."""
         if self._inline:  # an inline call ends before any later request of its connection starts
             return 0.0
-        has_tasks = bool(self._coroutines)
-        if has_tasks:
+        tasks = len(self._coroutines)
+        if tasks:
             _submit(self._submit_tasks, self._coroutines, "the server's asyncio loop is closed")
         if self._batched:
             self._start_batched()
@@ -170,8 +173,8 @@ class Executors:
             self._loop.poller.takes_jobs = type(self._handover) is _Handover
         else:
             self._workers.wake_if_stalled()
-        if has_tasks and self._loop.now_s >= self._to_asyncio_from_s:
-            self._offer_to_asyncio()
+        if tasks and self._loop.now_s >= self._to_asyncio_from_s:
+            self._offer_to_asyncio(tasks)
         again_s = self._after_turn()
         if self._for_workers or self._coroutines or self._batched:
             return 0.0  # Calls have come since this method began.
@@ -207,16 +210,19 @@ class Executors:
         runner = self._find_runner()
         return runner is not None and runner.submit(calls)
 
-    def _offer_to_asyncio(self) -> None:
+    def _offer_to_asyncio(self, tasks: int) -> None:
         """Let the asyncio loop run the loop, and wait; only if calls for it follow each other."""
         is_busy = self._loop.now_s - self._submitted_tasks_s < ASYNCIO_TAKEOVER_S
         self._submitted_tasks_s = self._loop.now_s
         last = self._last_on_asyncio()
         is_blocked = last is not None and not last.is_over
-        if not is_busy or is_blocked or self._handover is not None:
+        if not is_busy or is_blocked or self._on_asyncio is not None:
             return
         runner = self._find_runner()
         if runner is None or not runner.may_make_turns or runner.loop.is_closed():
+            return
+        if isinstance(self._handover, _Handover):
+            self._handover.note_tasks(tasks)
             return
         from libevrpc.server.executors.asyncio_handover import AsyncioHandover
 
@@ -317,11 +323,22 @@ class _Handover:
         self._recalled_at: int | None = None  # the count of calls at the recall
         self.overdue: ServerCall | None = None  # the call in which its worker has lost the loop
         self.returned_s = 0.0
+        self._tasks_in_a_row = 0
+        self._calls_after_tasks = 0  # the count of calls at the last `note_tasks`
 
     @property
     def may_block(self) -> bool:
         """See `workers.Job`."""
         return self.overdue is not None and self.overdue.may_block
+
+    def note_tasks(self, count: int) -> None:
+        """Count the async calls of a turn, and recall the loop if it has long had no others."""
+        calls = self._count_calls()
+        has_others = calls - self._calls_after_tasks > count
+        self._tasks_in_a_row = 0 if has_others else self._tasks_in_a_row + count
+        self._calls_after_tasks = calls
+        if self._tasks_in_a_row >= _TASKS_FOR_RECALL:
+            self.recall()
 
     def recall(self) -> None:
         """Have the worker give the loop back after its turn. Any thread."""
