@@ -9,7 +9,7 @@ import logging
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from copy import copy
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
@@ -38,6 +38,11 @@ log = logging.getLogger(__name__)
 
 STEPS_PER_TURN = 64
 """Messages after which a coroutine lets others run, although it need not wait."""
+BURST_GAP_S = 0.0002
+"""A message that follows the one before within this time belongs to a burst. After a longer gap, a
+write of its own adds little to its cost, and the handler may be one that blocks its loop."""
+BURST_BYTES_MAX = 16 * 1024
+"""The messages of a burst are sent once so much of them waits."""
 
 _T = TypeVar("_T")
 
@@ -114,7 +119,7 @@ class Stream:
 
     async def send_async(self, data: bytes) -> None:
         """Send a message like `send`, without blocking the asyncio loop."""
-        await self._when(self._writable, lambda: self._put(data))
+        await self._when(self._writable, self._put, data)
 
     async def receive_async(self) -> bytes | None:
         """Receive a message like `receive`, without blocking the asyncio loop."""
@@ -183,9 +188,7 @@ class Stream:
     def check_length(self, data: bytes) -> None:
         """Raise RpcError if a message is too long. Not for users."""
         if len(data) > self._message_bytes_max:
-            text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
-            error = RpcError(StatusCode.INVALID_ARGUMENT, text)
-            raise error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)
+            raise self._too_long(data)
 
     def end(self, error: RpcError | None, *, drop: bool = False) -> None:
         """End the stream; the reader gets `error` after the messages, unless these are dropped.
@@ -249,6 +252,10 @@ class Stream:
             self._error_known = True
             raise copy(self._error)  # the stream must not keep the frames of its readers
 
+    def _too_long(self, data: bytes) -> RpcError:
+        text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
+        return RpcError(StatusCode.INVALID_ARGUMENT, text).over_grpc(StatusCode.RESOURCE_EXHAUSTED)
+
     def _writable(self) -> bool:
         if self._ended or self._sent_all:
             return True
@@ -258,15 +265,23 @@ class Stream:
         return bool(self._inbox) or self._received_all or self._ended
 
     def _put(self, data: bytes) -> None:
+        self._write(data)
+
+    def _write(self, data: bytes, holds: bool = False) -> None:
+        """Check a message and send it; with `holds`, leave it to the binding's next step."""
         if self._ended or self._sent_all:
             self._raise_error()
             raise RpcError(StatusCode.FAILED_PRECONDITION, "the stream takes no more messages")
         data = b"".join((data,))  # copies what its owner could change, and refuses text
-        self.check_length(data)
+        if len(data) > self._message_bytes_max:
+            raise self._too_long(data)
         assert self._binding is not None
         if self.compress_type:
             data = self._binding.engine.deflated(self._id, data, self.compress_type)
-        self._binding.act(self._binding.engine.send_message, self._id, data, admitted=True)
+        if holds:
+            self._binding.hold_message(self._id, data)
+        else:
+            self._binding.act(self._binding.engine.send_message, self._id, data, admitted=True)
 
     def _take(self) -> bytes | None:
         if not self._inbox:
@@ -288,7 +303,7 @@ class Stream:
             if not self._changed.wait_for(ready, timeout_s):
                 raise TimeoutError(f"the stream is not ready after {timeout_s:g} s")
 
-    async def _when(self, ready: Callable[[], bool], step: Callable[[], _T]) -> _T:
+    async def _when(self, ready: Callable[[], bool], step: Callable[..., _T], *given: bytes) -> _T:
         self._steps += 1
         if not self._steps % STEPS_PER_TURN:
             import asyncio  # programs without coroutines do not load it
@@ -297,7 +312,7 @@ class Stream:
         while True:
             with self._lock:
                 if ready():
-                    return step()
+                    return step(*given)
                 from libevrpc.net.asyncio_bridge import Waiter
 
                 waiter = Waiter()
@@ -364,7 +379,7 @@ class ServerStream(Stream):
     def _put(self, data: bytes) -> None:
         self.has_sent = True
         if not self.next_uncompressed:
-            super()._put(data)
+            self._write(data)
             return
         compress_type = self.compress_type
         self.compress_type = 0
@@ -372,9 +387,46 @@ class ServerStream(Stream):
         try:
             # The headers go first, or this message would decide for the later ones.
             self._binding.act(self._engine.send_headers, self._request, {}, compress_type)
-            super()._put(data)
+            self._write(data)
         finally:
             self.compress_type = compress_type
+
+
+class BurstStream(ServerStream):
+    """A stream on which the messages that a coroutine sends in quick succession share a write.
+
+    The first of them is sent at once. The others wait in the engine, and not in a corked transport,
+    so they delay neither the end of the call nor other calls if the coroutine blocks its loop.
+    """
+
+    _burst_until_s = 0.0
+    _held_bytes = 0
+    _will_send_held = False
+
+    def send_async(self, data: bytes) -> Coroutine[Any, Any, None]:
+        """See `Stream`."""
+        return self._when(self._writable, self._put_in_burst, data)
+
+    def _put_in_burst(self, data: bytes) -> None:
+        held_bytes = self._held_bytes + len(data)
+        holds = monotonic_s() < self._burst_until_s and held_bytes < BURST_BYTES_MAX
+        if holds and not self._will_send_held:
+            import asyncio  # programs without coroutines do not load it
+
+            asyncio.get_running_loop().call_soon(self._send_held)
+            self._will_send_held = True
+        self._held_bytes = held_bytes if holds else 0
+        self.has_sent = True
+        self._write(data, holds)
+        self._burst_until_s = monotonic_s() + BURST_GAP_S
+
+    def _send_held(self) -> None:
+        """End the burst: the coroutine has let its loop run."""
+        with self._lock:
+            self._burst_until_s = 0.0
+            self._will_send_held = False
+            if not self._ended:  # else its end has sent them
+                self._binding.send_held()
 
 
 class ClientStream(Stream):
@@ -530,7 +582,7 @@ class ClientStream(Stream):
         return ready
 
     def _put(self, data: bytes) -> None:
-        super()._put(data)
+        self._write(data)
         assert self._binding is not None
         if not self.connected:
             # Even a message that forbids a retry is kept. Another thread reads `connected` without

@@ -43,6 +43,7 @@ from libevrpc.encoding.typed.writing import (
     Purpose,
     Reading,
     Writing,
+    json_of,
     to_bytes,
     to_pieces,
 )
@@ -197,7 +198,7 @@ class PackedPlan(NativePlan):
         return super().to_message(written, how)
 
     def _validated(self, written: Value, how: Writing) -> Value:
-        if not how.is_json:
+        if not how.is_json or self.results.form.is_native:  # JSON's stand-ins have defaults
             try:
                 return self.results.decoders[MSGPACK](_pack(written))
             except _SHORTCUT_ERRORS:
@@ -206,13 +207,14 @@ class PackedPlan(NativePlan):
 
 
 class DirectPlan(PackedPlan):
-    """Writes msgpack without asking the forms, if the classes show that they would do nothing."""
+    """Writes without asking the forms, if the classes show that they would do nothing."""
 
     def __init__(self, hint: Hint, form: Form) -> None:
         super().__init__(hint, form)
         self._decode = self.arguments.decoders[MSGPACK]
         self._classes = []
         self._has_defaults = False
+        self._has_floats = any(float in each.classes for each in forms_in(form))
         for each in _record_forms_in(form):
             if not each.record.is_dict:
                 self._classes.append(each.record.kind)
@@ -233,11 +235,14 @@ class DirectPlan(PackedPlan):
 
     def write_result(self, value: Value, how: Writing) -> bytes:
         """See `Plan`. Without defaults, validation notices each field that the encoder misses."""
-        if not (how.is_json or self._has_defaults):
-            try:
-                return _pack(self._decode(_pack(value)))
-            except _SHORTCUT_ERRORS:
-                pass
+        try:
+            if self._has_defaults:
+                valid = self.validated_result(value, how)
+            else:
+                valid = self._decode(_pack(value))
+            return json_of(valid, True, self._has_floats) if how.is_json else _pack(valid)
+        except _SHORTCUT_ERRORS:
+            pass
         return super().write_result(value, how)
 
 

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.pieces import Frame
-from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.engine import Callee, Features, Outcome, ReplyExtras, Response, ServerEngine
 from libevrpc.protocols.events import (
@@ -24,14 +23,14 @@ from libevrpc.protocols.events import (
 )
 from libevrpc.protocols.http.call_mapping import bearer_of, is_from_brpc
 from libevrpc.protocols.http.event_stream import COMMENT, EVENTS_REPLY, message_event
-from libevrpc.protocols.http.http1 import CONTINUE, HttpConnection, probe_http
+from libevrpc.protocols.http.http1 import CONTINUE, REQUEST_STARTS, HttpConnection, probe_http
 from libevrpc.protocols.http.messages import (
     HttpFault,
     HttpHead,
     HttpLimits,
     HttpReply,
     HttpRequest,
-    altered_headers,
+    SentReply,
 )
 from libevrpc.protocols.http.pages import MonitorPage, Upgrade
 from libevrpc.protocols.http.routes import (
@@ -41,13 +40,14 @@ from libevrpc.protocols.http.routes import (
     last_event_of,
     page_token_of,
     refusal,
-    reply_of_outcome,
     reply_of_page,
     request_of,
 )
 
 REFUSED_BODY_BYTES_MAX: Final = 64 * 1024
 """The body of a refused request is read up to this length, so that its connection stays usable."""
+_ENDED: Final = RpcError(StatusCode.CANCELLED, "the call has ended")
+"""Ends the stream of an answered call. A stream raises only copies of it."""
 
 
 def http_adapter(context: AdapterContext, routes: HttpRoutes) -> ProtocolAdapter:
@@ -72,10 +72,13 @@ class HttpServer(ServerEngine):
         "_last_stream_id",
         "_routes",
         "_stream_id",
+        "_stream_parts",
         "_target",
     )
 
-    features = Features(metadata=True, compression=True, ordered=True, closes_by_reply=True)
+    features = Features(
+        metadata=True, compression=True, ordered=True, closes_by_reply=True, events=True
+    )
 
     def __init__(self, context: AdapterContext, routes: HttpRoutes) -> None:
         super().__init__(limits := context.limits)
@@ -89,6 +92,7 @@ class HttpServer(ServerEngine):
         self._held: bytearray | None = None  # what has arrived since a call began to run
         self._last_stream_id = 0
         self._stream_id = 0  # of the stream whose events are being sent
+        self._stream_parts: list[bytes] = []  # `data_to_send` makes one chunk of them
         self._awaits_room = False
 
     # -- requests ---------------------------------------------------------------------------
@@ -110,7 +114,7 @@ class HttpServer(ServerEngine):
             self._held += data
         elif connection.closing:
             return
-        elif not connection.begun and self._target is not None:
+        elif not (connection.begun or self._target is None or data.startswith(REQUEST_STARTS)):
             self._switch(data)  # the last request is answered, and any protocol may follow
         else:
             connection.receive(data)
@@ -144,14 +148,15 @@ class HttpServer(ServerEngine):
     def _on_head(self, head: HttpHead) -> None:
         """Find what a request asks for; refuse it at once if its body would be read in vain."""
         target = self._target = self._routes.find(head)
-        refused = self._routes.early_refusal(head, target)
         is_long = int(head.headers.get("content-length", "0")) > REFUSED_BODY_BYTES_MAX
-        if refused is not None and (head.waits or is_long or "transfer-encoding" in head.headers):
+        if not (head.waits or is_long or "transfer-encoding" in head.headers):
+            return
+        if (refused := self._routes.early_refusal(head, target)) is not None:
             self._refuse(refused, head.path if head.method == "POST" else None)
         elif head.waits:
             self.output.append(CONTINUE)
             self.events.append(Handshake(bearer_of(head.headers), precedes_call=True))
-        elif is_long or "transfer-encoding" in head.headers:  # the body may take long to arrive
+        else:  # the body may take long to arrive
             self.events.append(Handshake(bearer_of(head.headers)))
 
     def _on_request(self, request: HttpRequest) -> None:
@@ -189,10 +194,12 @@ class HttpServer(ServerEngine):
         self._answer(reply)
 
     def _answer(self, reply: HttpReply, *, close: bool = False) -> None:
+        self._send(self._routes.as_sent(self._connection.head, reply), close)
+
+    def _send(self, reply: SentReply, close: bool) -> None:
         """Send the one answer to the request, and go on with what came behind it."""
         connection = self._connection
         close = close or self._is_last(connection.head)
-        reply = self._routes.as_sent(connection.head, reply)
         self.output.append(connection.respond(reply, close=close))
         self._go_on()
 
@@ -236,27 +243,24 @@ class HttpServer(ServerEngine):
 
     def encode(
         self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
-    ) -> Response:
+    ) -> bytes | Response:
         """See `ServerEngine`."""
-        response = self._routes.encode(entry, request, result, extras)
-        if extras is not None and request.streams is None:
-            warn_of_lost_metadata("http", altered_headers(response.data))
-        return response
+        return self._routes.encode(entry, request, result, extras)
 
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`."""
         connection = self._connection
         if request.streams is not None:
-            ended = RpcError(StatusCode.CANCELLED, "the call has ended")
-            self.events.append(StreamClosed(request.stream_id, ended, drop=True))
+            self.events.append(StreamClosed(request.stream_id, _ENDED, drop=True))
             if not isinstance(outcome, RpcError):
                 self.accept_stream(request)
         self._last_stream_id += 1  # No stream of this request can be accepted any more.
         if not self._stream_id:
-            self._answer(reply_of_outcome(outcome))
+            self._send(self._routes.reply_of_outcome(request, outcome), False)
             return
         self._stream_id = 0
-        self.output.append(connection.part(last_event_of(outcome)) + connection.end_body())
+        self._stream_parts.append(last_event_of(outcome))
+        self.output.append(connection.part(self._stream_parts) + connection.end_body())
         self._go_on()
 
     # -- server-sent events -----------------------------------------------------------------
@@ -284,14 +288,16 @@ class HttpServer(ServerEngine):
             self.events.append(Writable(self._stream_id))
         output = self.output
         self.output = []
+        if self._stream_parts:
+            output.append(self._connection.part(self._stream_parts))
         return output
 
     def send_message(self, stream_id: int, data: bytes) -> None:
         """See `Engine`."""
         if stream_id == self._stream_id:
-            self.output.append(self._connection.part(message_event(data)))
+            self._stream_parts.append(message_event(data))
 
     def keep_alive(self) -> None:
         """See `ServerEngine`."""
         if self._stream_id:
-            self.output.append(self._connection.part(COMMENT))
+            self._stream_parts.append(COMMENT)
