@@ -54,6 +54,7 @@ from libevrpc.errors import Errno
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
+from libevrpc.net.wakeups import new_wakeup
 from libevrpc.protocols.engine import PlainFrames
 from libevrpc.protocols.events import Reply
 from libevrpc.system import system
@@ -395,8 +396,7 @@ class SharedReader(ReaderCore):
 
     def _join_waiters(self, call: ClientCall) -> threading.Lock:
         """Add the call to the waiters, and return the lock on which its thread sleeps."""
-        wakeup = threading.Lock()
-        wakeup.acquire()
+        wakeup = new_wakeup()
         call.wakeup = wakeup
         self._sleepers[call] = None
         self.pending.waiters[call] = None

@@ -26,6 +26,7 @@ from libevrpc.net.dialer import DialOptions, LoopDialer, Outcome
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import Transport
+from libevrpc.net.wakeups import new_wakeup
 from libevrpc.protocols.events import Broken, Reply
 from libevrpc.protocols.mprpc.client import MprpcClient
 from libevrpc.protocols.mprpc.codec import Order
@@ -81,9 +82,8 @@ class ShortConnections(ConnectionState):
 
     def _run(self, call: ClientCall, frame: bytes) -> None:
         """See `ClientConnection`."""
-        wakeup = threading.Lock()
+        wakeup = new_wakeup()
         call.wakeup = wakeup
-        wakeup.acquire()
         self.pending.waiters[call] = None
         try:
             with self.pending.places_lock:

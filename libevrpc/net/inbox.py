@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections import deque
 from queue import Empty
 from typing import Generic, TypeVar
 
 from libevrpc.clock import monotonic_s
+from libevrpc.net.wakeups import new_wakeup
 
 _T = TypeVar("_T")
 
@@ -23,7 +23,7 @@ class Inbox(Generic[_T]):
 
     def __init__(self) -> None:
         self._items: deque[_T] = deque()
-        self._wakeup = threading.Lock()  # released when an item may have arrived
+        self._wakeup = new_wakeup()  # released when an item may have arrived
 
     def put(self, item: _T) -> None:
         """Add an item; never blocks."""

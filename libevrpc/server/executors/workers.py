@@ -23,6 +23,7 @@ from typing import Any, Protocol
 
 from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock
+from libevrpc.net.wakeups import new_wakeup
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.overload import CallQueue, MethodQueue, Ticket
@@ -371,8 +372,7 @@ class WorkerPool:
 
     def _start_thread(self) -> None:
         number = len(self._threads)
-        sleep = threading.Lock()
-        sleep.acquire()
+        sleep = new_wakeup()
         thread = threading.Thread(
             target=self._work, args=(sleep, sleep.release), name=f"libevrpc-work-{number}"
         )
