@@ -10,7 +10,7 @@ and the figures are medians. Memory is the proportional set size of all processe
 from __future__ import annotations
 
 import argparse
-import secrets
+import random
 import statistics
 import subprocess
 import time
@@ -74,7 +74,7 @@ def serving(python: str, processes: int) -> Iterator[Server]:
 
 def add_trace(call: libevrpc.Call) -> None:
     """Send a `traceparent` that differs in each call."""
-    call.metadata["traceparent"] = f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"
+    call.metadata["traceparent"] = f"00-{random.getrandbits(128):032x}-{1:016x}-01"
 
 
 @cache
