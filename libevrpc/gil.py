@@ -15,6 +15,8 @@ TURNED_ON = (
     "a module has turned the GIL back on, so all threads share one core;"
     " to find it, run with PYTHONWARNINGS=error::RuntimeWarning"
 )
+NO_GRPCIO = ", on a Python with the GIL" if IS_FREE_THREADED else ""
+"""Ends the advice to install grpcio, which pip would compile for a free-threaded Python."""
 
 
 def is_enabled() -> bool:

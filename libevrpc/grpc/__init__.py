@@ -5,6 +5,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from libevrpc.gil import NO_GRPCIO
+
 try:
     # Under `libevrpc run` this import calls `install`, so it precedes that of any submodule.
     import grpc  # noqa: F401
@@ -12,7 +14,7 @@ except ModuleNotFoundError as error:
     if error.name != "grpc":
         raise
     raise ModuleNotFoundError(
-        "libevrpc.grpc needs grpcio: pip install grpcio", name="grpc"
+        f"libevrpc.grpc needs grpcio: pip install grpcio{NO_GRPCIO}", name="grpc"
     ) from None
 
 if TYPE_CHECKING:

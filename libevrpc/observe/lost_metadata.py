@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from libevrpc.clock import monotonic_s
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.throttle import Throttle
+from libevrpc.system import system
 
 log = get_logger(__name__)
 
 _warnings = Throttle()
+system.after_fork(_warnings.after_fork)
 
 
 def warn_of_lost_metadata(protocol: str, keys: Sequence[str]) -> None:

@@ -24,6 +24,10 @@ class Throttle:
         self.next_s = -inf
         self._lock = Lock()
 
+    def after_fork(self) -> None:
+        """Replace the lock in a forked child: its holder may be in the parent."""
+        self._lock = Lock()
+
     def due(self, now_s: float) -> int:
         """Count a fault; return how many there were since the last line, or 0 if none is due."""
         with self._lock:

@@ -21,6 +21,7 @@ from pydantic import (
 )
 
 from libevrpc import RpcError
+from libevrpc.encoding.protobufs import JSON_FOR_HTTP, ContentType
 from libevrpc.encoding.typed import codec, plans
 from libevrpc.encoding.typed.codec import Codec
 from libevrpc.encoding.typed.models import arguments, dumping, fields
@@ -112,6 +113,30 @@ def test_a_plan_agrees_with_the_general_one(name, kind, monkeypatch):
     by_plan = [outcomes(hint, value, kind) for value in values]
     monkeypatch.setattr(codec, "plan_for", general_plan)
     assert [outcomes(hint, value, kind) for value in values] == by_plan
+
+
+@dataclass
+class Row:
+    id: int
+    note: str = ""
+
+
+@pytest.mark.parametrize("kind", [JSON_FOR_HTTP, ContentType.MSGPACK])
+def test_an_iterator_that_fails_is_no_shorter_result(kind):
+    rows = Codec(list[Row], "result", 2002)
+    with pytest.raises(RpcError, match=r"\[1\]\.note"):
+        rows.encode_checked(iter([Row(1), Row(2, None), Row(3)]), kind)
+    with pytest.raises((RpcError, ValueError), match="invalid literal"):
+        rows.encode_checked(map(Row, map(int, "1x3")), kind)
+
+
+def test_the_keys_of_a_json_result_are_spelled_by_python_and_stay_distinct():
+    assert Codec(dict[float, int], "result", 2002).encode_checked({1e-7: 1}, JSON_FOR_HTTP) == (
+        b'{"1e-07":1}'
+    )
+    key = uuid4()
+    with pytest.raises(RpcError, match="two keys"):
+        Codec(dict[UUID, int], "result", 2002).encode_checked({key: 1, str(key): 2}, JSON_FOR_HTTP)
 
 
 # -- Pydantic's own dump, beside the writing of each field --------------------------------------

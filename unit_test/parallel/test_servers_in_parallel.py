@@ -1,6 +1,8 @@
 """Counters, limits and stacks of a server stay right while its threads run on several cores."""
 
 import asyncio
+import http.client
+import json
 import os
 import subprocess
 import sys
@@ -46,6 +48,13 @@ def test_the_lines_of_a_log_count_every_fault():
     throttle = Throttle(every_s=50)
     logged = on_threads(lambda _: sum(throttle.due(now_s) for now_s in range(20_000)))
     assert sum(logged) + throttle.count == THREADS * 20_000
+
+
+def test_a_forked_child_can_warn_although_its_parent_held_the_lock():
+    throttle = Throttle()
+    throttle._lock.acquire()  # noqa: SLF001
+    throttle.after_fork()
+    assert throttle.due(0.0) == 1
 
 
 class SlowCount(int):
@@ -219,6 +228,13 @@ def output_of(*words, folder="", **variables):
     variables["PYTHONPATH"] = os.pathsep.join([str(folder), os.environ.get("PYTHONPATH", "")])
     command, env = [sys.executable, *words], os.environ | variables
     return subprocess.check_output(command, env=env, stderr=subprocess.STDOUT, text=True)
+
+
+def test_the_status_page_of_a_free_threaded_server_shows_the_gil(serving):
+    with closing(http.client.HTTPConnection(serving.server.address, timeout=WAIT_S)) as link:
+        link.request("GET", "/status", headers={"Accept": "application/json"})
+        status = json.load(link.getresponse())
+    assert status.get("gil") == ("off" if gil.IS_FREE_THREADED else None)
 
 
 @free_threaded

@@ -157,6 +157,17 @@ def test_async_calls_alone_do_not_keep_the_loop_on_a_worker(no_takeover, readers
         assert readers[-1] == "libevrpc-asyncio"
 
 
+def test_a_mix_of_calls_leaves_the_loop_on_its_worker(no_takeover, readers, monkeypatch):
+    monkeypatch.setattr(executors, "TAKEOVER_S", NEVER_S)
+    monkeypatch.setattr("libevrpc.server.services.methods.FAST_HANDLER_S", NEVER_S)
+    with Site() as site:
+        wait_until(lambda: site.call("plain") and "work" in readers[-1])
+        readers.clear()
+        for number in range(150):
+            site.call("echo" if number % 30 else "plain")
+        assert all("work" in each for each in readers)
+
+
 def test_other_calls_alone_do_not_keep_the_loop_on_asyncio(monkeypatch):
     monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", 0.3)
     with Site() as site, contextlib.closing(Raw(site.server.address)) as raw:

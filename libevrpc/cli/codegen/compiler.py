@@ -15,6 +15,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
 from libevrpc.cli.codegen.stub_writer import stem_of
 from libevrpc.errors import UsageError
+from libevrpc.gil import NO_GRPCIO
 
 _COMPILE_S = 60.0
 """Longest run of the protobuf compiler."""
@@ -36,7 +37,8 @@ def run_protoc(what: str, roots: Iterable[Path], *arguments: str) -> FileDescrip
         UsageError: it is missing or fails; the text begins with `what`.
     """
     if importlib.util.find_spec("grpc_tools") is None:
-        raise UsageError(f"{what} needs the protobuf compiler: pip install grpcio-tools")
+        advice = f"pip install grpcio-tools{NO_GRPCIO}"
+        raise UsageError(f"{what} needs the protobuf compiler: {advice}")
     command = [sys.executable, "-m", "grpc_tools.protoc", *(f"-I{each}" for each in roots)]
     for each in _google_folders():
         command.append(f"-Igoogle={each}")

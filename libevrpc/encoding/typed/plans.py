@@ -30,7 +30,7 @@ from libevrpc.compat import Rule
 from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.builder import form_of
 from libevrpc.encoding.typed.comparison import Comparison
-from libevrpc.encoding.typed.forms import AnyForm, Form, forms_in
+from libevrpc.encoding.typed.forms import AnyForm, Form, MapForm, forms_in
 from libevrpc.encoding.typed.other_types import BYTES, TIMES, Value, is_array
 from libevrpc.encoding.typed.places import place_of
 from libevrpc.encoding.typed.problems import UnfitError
@@ -186,7 +186,15 @@ class NativePlan(GeneralPlan):
 
 
 class PackedPlan(NativePlan):
-    """Passes values straight to msgpack's encoder, and validates a result by decoding it."""
+    """Passes values straight to msgpack's encoder, and validates a result by decoding it.
+
+    Attributes:
+        has_maps: JSON must take the general way, which spells keys and refuses equal ones.
+    """
+
+    def __init__(self, hint: Hint, form: Form) -> None:
+        super().__init__(hint, form)
+        self.has_maps = any(isinstance(each, MapForm) for each in forms_in(form))
 
     def to_message(self, written: Value, how: Writing) -> bytes:
         """See `GeneralPlan`."""
@@ -198,7 +206,8 @@ class PackedPlan(NativePlan):
         return super().to_message(written, how)
 
     def _validated(self, written: Value, how: Writing) -> Value:
-        if not how.is_json or self.results.form.is_native:  # JSON's stand-ins have defaults
+        # JSON's stand-ins have defaults.
+        if not how.is_json or (self.results.form.is_native and not self.has_maps):
             try:
                 return self.results.decoders[MSGPACK](_pack(written))
             except _SHORTCUT_ERRORS:
@@ -235,15 +244,19 @@ class DirectPlan(PackedPlan):
 
     def write_result(self, value: Value, how: Writing) -> bytes:
         """See `Plan`. Without defaults, validation notices each field that the encoder misses."""
-        try:
-            if self._has_defaults:
-                valid = self.validated_result(value, how)
-            else:
+        if how.is_json and self.has_maps:
+            return super().write_result(value, how)
+        if self._has_defaults:  # This may consume an iterator, so it must not be repeated.
+            valid = self.validated_result(value, how)
+        else:
+            try:
                 valid = self._decode(_pack(value))
+            except _SHORTCUT_ERRORS:
+                valid = self.validated_result(value, how)
+        try:
             return json_of(valid, True, self._has_floats) if how.is_json else _pack(valid)
         except _SHORTCUT_ERRORS:
-            pass
-        return super().write_result(value, how)
+            return self.to_message(valid, how)
 
 
 class PostInitPlan:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from libevrpc import native
+from libevrpc import gil, native
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError
 from libevrpc.observe.metrics import Histogram, Metric, exposition, single
@@ -135,6 +135,8 @@ class Monitor:
             "unfinished": counts.unfinished,
             "stuck": figures.stuck,
         }
+        if gil.IS_FREE_THREADED:
+            facts["gil"] = "on" if gil.is_enabled() else "off"
         rows = [
             (
                 "/".join(name),

@@ -170,12 +170,12 @@ def test_a_deadline_sends_the_events_of_a_blocked_handler_before_the_status(vers
 
 
 def test_a_blocked_handler_holds_no_reply_of_another_call(version):
+    if version == "1.1":
+        pytest.skip("the replies of HTTP/1.1 have the order of their requests")
     with serving(version) as (model, reader):
         reader.post("burst", 5, 0, "block")
         assert model.blocked.wait(WAIT_S)
         reader.post("one")
-        if version == "1.1":  # Its replies have the order of the requests.
-            model.over.set()
         reader.until(b'"one"')
     assert reader.numbers() == list(range(5))
 
