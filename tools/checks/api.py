@@ -43,6 +43,7 @@ MODULES: dict[str, tuple[str, ...]] = {
 INTERNAL = {
     "libevrpc.clock",
     "libevrpc.compat",
+    "libevrpc.gil",
     "libevrpc.errors",
     "libevrpc.grpc.channel_credentials",
     "libevrpc.grpc.server_credentials",
