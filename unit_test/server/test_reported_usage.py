@@ -2,7 +2,8 @@
 
 import asyncio
 import threading
-from copy import deepcopy
+from copy import copy
+from dataclasses import replace
 
 import pytest
 
@@ -162,7 +163,9 @@ def test_a_handler_that_waits_is_load_wherever_it_runs(start, service, fast_call
 
 
 def after(totals, *latencies_s):
-    totals = deepcopy(totals)
+    latency = copy(totals.latency)
+    latency.counts = latency.counts.copy()
+    totals = replace(totals, latency=latency)
     for each in latencies_s:
         totals.admitted += 1
         totals.ended += 1
