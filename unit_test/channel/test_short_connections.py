@@ -457,24 +457,13 @@ def test_an_interrupted_caller_leaves_nothing(line: Line, monkeypatch: pytest.Mo
         call = call_of(connection)
 
         class Interrupted:
-            def __init__(self) -> None:
-                self.times = 0
-
             def acquire(self, timeout: float = -1) -> bool:
-                self.times += 1
-                if self.times > 1:
-                    raise KeyboardInterrupt
-                return True
+                raise KeyboardInterrupt
 
             def release(self) -> None:
                 return
 
-        import libevrpc.channel.short_connections as module
-
-        class Threading:
-            Lock = Interrupted
-
-        monkeypatch.setattr(module, "threading", Threading)
+        monkeypatch.setattr("libevrpc.channel.short_connections.new_wakeup", Interrupted)
         with pytest.raises(KeyboardInterrupt):
             connection.run(call, ASKED)
         wait_until(lambda: not connection.exchanges)

@@ -103,7 +103,7 @@ def test_repeated_waits_share_one_hook_and_end_with_a_cancel(world, controller, 
 
 def test_a_late_hook_runs_at_once_or_is_refused(lone, controller):
     ran = []
-    lone.policy.callbacks = SimpleNamespace(waiting=0, run=lambda callback: callback())
+    lone.policy.callbacks = SimpleNamespace(run=lambda callback, _: callback() or True)
     controller.cancel()
     controller.on_cancel(lambda: ran.append("cancel"))
     controller.add_done_callback(ran.append)
@@ -130,7 +130,11 @@ def test_an_answered_call_and_an_ended_wait_forget_their_hooks(lone):
 def test_callbacks_beyond_the_queues_limit_run_at_once(lone, controller, waiting, runs):
     ran = []
     queued = []
-    lone.policy.callbacks = SimpleNamespace(waiting=waiting, run=queued.append)
+
+    def run(callback, waiting_max):
+        return waiting < waiting_max and not queued.append(callback)
+
+    lone.policy.callbacks = SimpleNamespace(run=run)
     assert controller.add_callback(lambda: ran.append(1))
     controller.cancel()
     assert (len(ran), len(queued)) == (runs, 1 - runs)
