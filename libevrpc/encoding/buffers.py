@@ -68,6 +68,14 @@ def allocate(size: int, is_mutable: bool) -> bytes | bytearray:
     return bytearray(size) if is_mutable else bytes(size)
 
 
+class _ViewedBytes(BytesIO):
+    def __del__(self) -> None:
+        """Do not close: a view of it may be in the same garbage, as that of a closed transport is.
+
+        Closing would then fail, and Python reports that BufferError from version 3.13 on.
+        """
+
+
 class _LongBuffer:
     __slots__ = ("__weakref__", "_is_msgpack", "_position", "_size", "_start", "_view", "_whole")
 
@@ -105,10 +113,9 @@ class _LongBuffer:
             del self._whole[:padding_bytes]  # CPython only moves its pointer to the start
             self._view = memoryview(self._whole)
         else:
-            self._whole = BytesIO(allocate(self._size, False))
+            self._whole = _ViewedBytes(allocate(self._size, False))
             self._view = self._whole.getbuffer()
-            # This keeps both out of a garbage cycle. Its collector would close the BytesIO while
-            # the view exists, and Python reports that BufferError from version 3.13 on.
+            # This keeps both out of a garbage cycle, whose collector takes them in any order.
             weakref.finalize(self, self._view.release).atexit = False
 
     def tell(self) -> int:

@@ -1,5 +1,6 @@
 """No two threads change the counter that the slices of one `memoryview` share; see `slice_of`."""
 
+import gc
 import socket
 import sys
 import threading
@@ -66,3 +67,16 @@ def test_slices_of_slices_keep_their_bytes_and_their_owner(monkeypatch, is_free_
     message = Pieces(slice_of(middle, 2), slice_of(middle, 1, 99), slice_of(middle, 4))
     assert (bytes(message), len(message)) == (b"decde", 5)
     assert {is_borrowed(each) for each in message.parts} == {is_mutable}
+
+
+def test_a_place_may_outlive_its_buffer_in_a_garbage_cycle(monkeypatch):
+    reported = []
+    monkeypatch.setattr(sys, "unraisablehook", reported.append)
+    buffer = new_buffer(4 * 2**20, False)
+    buffer.write(bytes(2**21))
+    closed_transport = [place_in(buffer, 100)]
+    assert len(closed_transport[0]) == 100
+    closed_transport.append(closed_transport)
+    del buffer, closed_transport
+    gc.collect()
+    assert reported == []
