@@ -454,7 +454,8 @@ TARGET_PARSERS: Mapping[str, TargetParser] = MappingProxyType(
 def identity_of(target: Target, settings: ClientSettings) -> str:
     """Return the name that all servers of a target have; empty: each has its own address.
 
-    If an address from DNS were checked, whoever answers DNS could choose among all certificates.
+    For a DNS target, certificates are checked against the host name. A check against the resolved
+    address would let a forged DNS reply select any server that has a valid certificate.
     """
     by_name = target.scheme == "dns" and settings.tls_dns_identity == "name"
     return target.endpoints[0].host if by_name else ""
