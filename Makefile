@@ -111,17 +111,6 @@ $(VENV)/.collected: $(STAMP)
 	@$(BIN)/python -m pytest --collect-only >/dev/null || true  # the run itself reports errors
 	@touch $@
 
-# Shortens the start of the programs that tests run; the module says how.
-$(VENV)/.dataclasses: unit_test/support/compiled_dataclasses.py $(STAMP)
-	@mkdir -p $(VENV)/dataclasses
-	@site=$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))') && \
-	  cp $< "$$site" && \
-	  echo 'import os; os.getenv("LIBEVRPC_TEST_COMPILED") and __import__("compiled_dataclasses").install()' \
-	    > "$$site/compiled_dataclasses.pth"
-	@touch $@
-test test-full test-faults test-released: export LIBEVRPC_TEST_COMPILED := $(CURDIR)/$(VENV)/dataclasses
-test test-full test-faults test-released: $(VENV)/.dataclasses
-
 test: SUITE += $(if $(COVERAGE),,-m 'not slow')
 test: MINUTES = $(if $(COVERAGE),twenty-five,fifteen)
 test-full: MINUTES = twenty-five
