@@ -80,7 +80,8 @@ class Text:
 
 def pages() -> Iterator[Text]:
     """Yield the hand-written pages."""
-    for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("samples/*/*.md")):
+    below = (path for folder in ("docs", *SOURCES) for path in (ROOT / folder).rglob("*.md"))
+    for path in (*ROOT.glob("*.md"), *(path for path in below if path.parent.name[0] != ".")):
         yield Text(path, 1, path.read_text())
 
 

@@ -1,12 +1,13 @@
 """Hooks of MkDocs: make the links that were written for the repository work on the site.
 
-The pages at the top of the repository, beside the folder `docs`, are added to the manual.
-On the site they lie inside it, so links in both directions lose one step.
+Some pages of the site lie outside the folder `docs`, at the top or beside the code that they
+describe. On the site they lie inside it, so links in both directions lose one step.
 In the API reference, the path of a page in a docstring becomes a link to that page.
 """
 
 from __future__ import annotations
 
+import posixpath
 import re
 from pathlib import Path
 
@@ -16,18 +17,35 @@ from mkdocs.structure.nav import Navigation
 from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parents[2]
-TOP_PAGES = ("ARCHITECTURE.md", "CHANGELOG.md")
-LAST_STEP_UP = re.compile(rf"\.\./(?={'|'.join(map(re.escape, TOP_PAGES))})")
+OUTSIDE = (
+    "ARCHITECTURE.md",
+    "CHANGELOG.md",
+    "UPGRADE-OLDER.md",
+    "center/README.md",
+    "libevrpc/protocols/README.md",
+    "libevrpc/protocols/prpc/README.md",
+    "tools/bench/README.md",
+    "tools/measure/README.md",
+)
+RELATIVE_LINK = re.compile(r"(?<=\]\()[\w./-]+\.(?:md|png|svg)(?=[)#])")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    for name in TOP_PAGES:
-        text = (ROOT / name).read_text(encoding="utf-8").replace("](docs/", "](")
+    for name in OUTSIDE:
+        text = (ROOT / name).read_text(encoding="utf-8")
         files.append(File.generated(config, name, content=text))
 
 
-def on_page_markdown(markdown: str, **_: object) -> str:
-    return LAST_STEP_UP.sub("", markdown)
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    """Find each link's file in the repository, and link to that file's place on the site."""
+    on_site = page.file.src_uri
+    in_repository = on_site if on_site in OUTSIDE else f"docs/{on_site}"
+
+    def moved(link: re.Match[str]) -> str:
+        target = posixpath.normpath(posixpath.join(posixpath.dirname(in_repository), link[0]))
+        return posixpath.relpath(target.removeprefix("docs/"), posixpath.dirname(on_site) or ".")
+
+    return RELATIVE_LINK.sub(moved, markdown)
 
 
 def on_page_context(_context: object, page: Page, nav: Navigation, **_: object) -> None:

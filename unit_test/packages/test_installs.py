@@ -56,7 +56,7 @@ def test_the_wheel_has_every_file_of_the_packages_and_no_path_of_this_machine():
         names = {x for x in wheel.namelist() if ".dist-info/" not in x and not x.endswith("/")}
         (extension,) = (name for name in names if name.endswith(".so"))
         assert f"{sys.base_prefix}/lib".encode() not in wheel.read(extension)
-    assert names - {extension} == {x for x in listed.split() if not x.endswith((".c", ".h"))}
+    assert names - {extension} == {x for x in listed.split() if not x.endswith((".c", ".h", ".md"))}
 
 
 def test_the_description_has_no_link_into_the_clone():
