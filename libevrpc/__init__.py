@@ -110,7 +110,7 @@ __all__ = [
     "service_base",
 ]
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 
 _MODULES = {
