@@ -1,4 +1,4 @@
-"""Print the manual's table of the traffic simulator's results, and write its plot.
+"""Summarise the traffic simulator's results in a Markdown table and a plot.
 
 Usage: python -m center.traffic --json | python tools/generate/traffic_figures.py PLOT.svg
 """
