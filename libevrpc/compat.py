@@ -3,8 +3,9 @@
 The setting `edition` chooses the rules of one server or client. `LIBEVRPC_COMPAT` adds those of an
 earlier release to a whole process. Code asks whether a named `Rule` holds, never for a version.
 
-A released edition never changes, so a better default becomes a new row of the newest edition.
-tools/generate/settings.py writes the tables of docs/reference/editions.md from these rows.
+A released edition never changes, so a better default becomes a row of a new edition.
+tools/generate/settings.py writes the tables of docs/reference/editions.md and UPGRADE-OLDER.md
+from these rows.
 """
 
 import os
@@ -23,7 +24,7 @@ VARIABLE = "LIBEVRPC_COMPAT"
 
 
 class Difference(NamedTuple):
-    """One row of the table. Its texts are in Markdown, with links from docs/reference/.
+    """One row of the table. Its texts are in Markdown, and links start from the row's page.
 
     Attributes:
         side: the programs whose edition decides.
@@ -53,30 +54,32 @@ class Rule(Enum):
 
     ONLY_MARKED_CONVERTERS = Difference(
         "Server",
-        "An interceptor may convert or change a result",
-        "The reply is [the result as the handler and the converters left it]"
-        "(interceptors.md#the-reply), unless an interceptor uses `call.response`",
-        "The server [guesses](interceptors.md#without-edition-04) from the interceptor's code, and"
-        " searches the result for changes",
-        "Mark converters with `@libevrpc.converter`, and flush before the handler returns",
+        "A server's interceptor converts or changes a result",
+        "Only a marked [converter](../howto/interceptors.md#convert-results) runs before the"
+        " reply is encoded. A later change is sent only if it is made through `call.response`",
+        "The server [guesses](#interceptors-without-the-edition) which interceptors convert. It"
+        " also searches the result for later changes, and sends them",
+        "Mark converters with `@libevrpc.converter`. Flush a database session before the handler"
+        " returns",
         edition="0.4",
         is_silent=True,
     )
     SENDS_UNSET_FIELDS = Difference(
         "Client",
-        "A [model in an argument](types.md#models-in-arguments) has a field that was not set",
-        "Its value [is sent](types.md#fields-that-were-not-set). The field counts as set only if"
-        " the server's default differs",
-        "It is left out, so the server's default replaces the caller's",
-        "Upgrade servers first. Let both sides have the same defaults for partial updates",
+        "A Pydantic [model in an argument](types.md#models-in-arguments) has a field that the"
+        " caller did not set",
+        "The handler gets the caller's default. The field counts as set if the server's default"
+        " differs",
+        "The field is left out, so the handler gets the server's default",
+        "Upgrade the servers first. For partial updates, give both sides the same defaults",
         edition="0.4",
         is_silent=True,
     )
     KEEPS_EXCLUDED_FIELDS = Difference(
         "Client",
-        "A model in an argument has an excluded field with a default",
-        "The field stays with the caller, and the handler gets the default",
-        "It is sent if it can be",
+        "A model in an argument has a field with `exclude=True` and a default",
+        "The field is not sent, and the handler gets the default",
+        "The field is sent if it can be encoded",
         "Do not exclude a field that the handler needs",
         edition="0.4",
         is_silent=True,
@@ -84,120 +87,126 @@ class Rule(Enum):
     SERVE_SPAWNS = Difference(
         "Server",
         "`libevrpc serve` [starts several processes](processes.md#start-methods)",
-        "It spawns them, so they share nothing",
-        "It guesses whether a fork is safe",
+        "It spawns them, so each imports the services itself",
+        "It forks them if that seems safe, so they can share open files and connections by mistake",
         "Pass `--start-method fork` to share what the import has made",
         edition="0.4",
         is_silent=True,
     )
     INSTALLED_SERVES_ONLY_GRPC = Difference(
         "Server",
-        "A grpcio server [has moved](grpcio.md) by `install()` or `libevrpc run`",
-        "Its ports serve nothing that grpcio would not",
-        "They also serve pages, metrics, descriptions and the other protocols",
-        "[Ask for](grpcio.md#what-a-port-serves) what you want to serve",
+        "A [grpcio server](grpcio.md) runs on libevrpc through `libevrpc run` or `install()`",
+        "Its ports serve only the program's methods over gRPC",
+        "**Its ports also serve monitoring pages, metrics, descriptions and the other protocols**."
+        " They serve PRPC whatever `wires` says",
+        "Turn on what you need with `monitor_pages` and `wires`",
         edition="0.4",
     )
     INSTALLED_STOP_LEAVES_HANDLERS = Difference(
         "Server",
-        "Such a server stops, and no grace period is left",
-        "The stop does not wait for cancelled handlers",
-        "It waits for them for a while",
+        "A grpcio server that runs on libevrpc in this way stops, and its grace period is over",
+        "`stop` does not wait for cancelled handlers",
+        "`stop` waits a few seconds for them",
         "Shut down the thread pool to wait for them",
         edition="0.4",
         is_silent=True,
     )
     ASYNCIO_READS = Difference(
         "Server",
-        "`asyncio_reads` is not given",
-        "It is on, which [saves CPU time](../howto/asyncio.md#save-cpu-time-under-load)",
-        "It is off",
+        "The setting `asyncio_reads` is not given",
+        "It is on: a busy [asyncio loop](../howto/asyncio.md) reads the connections itself,"
+        " which saves CPU time",
+        "It is off: the server's own threads read them",
         "Turn it off if something blocks the asyncio loop",
         edition="0.4",
         is_silent=True,
     )
     EVENTS_SHARE_WRITES = Difference(
         "Server",
-        "An async handler yields server-sent events in quick succession",
-        "They [share a write](http.md#bursts), and may wait until the handler next awaits",
-        "Each is written at once",
+        "An async handler yields [server-sent events](http.md#bursts) in quick succession",
+        "The events share a write, and may wait until the handler next awaits",
+        "Each event is written at once",
         "Add `await asyncio.sleep(0)` between such events and work that blocks the loop",
         edition="0.4",
         is_silent=True,
     )
     READY_NEEDS_REGISTRY = Difference(
         "Server",
-        "`ready_needs_registry` is not given, and there is a `registry`",
-        "It is on, so probes [wait for the registration](server.md#readiness-and-the-registry)",
-        "It is off",
-        "Turn it off if the server must be ready without its registry",
+        "A server has a `registry`, and `ready_needs_registry` is not given",
+        "The server is [not ready](server.md) until it has first registered",
+        "The server is ready without its registration",
+        "Turn the setting off if the server must be ready without its registry",
         edition="0.4",
     )
     EAGER_REQUESTS = Difference(
         "Client",
-        "`eager_requests` is not given",
-        "It is on, so short calls [pass long ones](flow-control.md#eager-requests)",
-        "It is off",
-        "Wait for a call before you make one that must start after it",
+        "The setting `eager_requests` is not given",
+        "It is on: over PRPC, a short call can pass an earlier [long request](limits.md)",
+        "It is off: a thread's calls arrive in order, and a stream's messages wait until the"
+        " server accepts it",
+        "If one call must start after another, wait for the first",
         edition="0.4",
         is_silent=True,
     )
     REFUSES_EXCESS_CALLS = Difference(
         "Server",
-        "Waiting for a worker or a batch has begun to make calls miss their deadlines",
-        "The excess is [refused early](overload.md#early-refusals), so that it can go elsewhere",
-        "It waits, is skipped, and ends with DEADLINE_EXCEEDED",
+        "A server is so [overloaded](../howto/overload.md) that waiting calls miss their deadlines",
+        "The server refuses the excess early with RESOURCE_EXHAUSTED, so clients can retry"
+        " elsewhere",
+        "The excess waits, is skipped, and ends with DEADLINE_EXCEEDED",
         "Handle RESOURCE_EXHAUSTED where you handle DEADLINE_EXCEEDED",
         edition="0.4",
     )
     CALLS_TAKE_TURNS = Difference(
         "Server",
         "Calls of several methods or connections wait for a worker",
-        "Methods and connections [take turns](overload.md#turns)",
+        "The methods and connections take turns",
         "The calls start in the order of their arrival",
-        "Wait for a call before you make one of another method that must start after it",
+        "If a call must start after one of another method, wait for the first",
         edition="0.4",
         is_silent=True,
     )
     LIMITS_ASYNC_HANDLERS = Difference(
         "Server",
         "The calls of an async method pile up, and no rule of `concurrency_max` covers it",
-        "An [adaptive limit](overload.md#async-handlers) refuses those that would be late",
-        "All of them start",
+        "An adaptive limit refuses the calls that would be late",
+        "All calls start and may miss their deadlines, unless you set `concurrency_max`",
         "Set `concurrency_max` to 0 for a method that must never be refused",
         edition="0.4",
     )
     CALLS_WAIT_FOR_A_PLACE = Difference(
         "Client",
         "A blocking or awaited call finds `calls_per_connection_max` calls in flight",
-        "It [waits for a place](flow-control.md#back-pressure), until its deadline",
-        "It fails with RESOURCE_EXHAUSTED",
+        "The call waits for one of them to end, until its deadline",
+        "The call fails with RESOURCE_EXHAUSTED",
         "Limit your concurrent calls yourself if you rely on that error",
         edition="0.4",
     )
     STOPS_AFTER_LIFESPAN = Difference(
         "Server",
         "A lifespan ends before its server, as when a task of its task group fails",
-        "The server [drains and stops](server.md#a-process-that-cannot-serve), and `run` raises",
+        "The server drains and stops, and `run` raises an error",
         "The server logs an error, and goes on without the lifespan",
         "Catch the errors of background tasks that the server can do without",
         edition="0.4",
     )
     OWN_REFUSALS_ARE_INTERNAL = Difference(
         "Server",
-        "A handler does not catch the refusal of its own call's arguments, token or method name",
-        "Its caller [gets INTERNAL](errors.md#errors-of-nested-calls), which counts against this"
-        " server",
-        "Its caller gets the refusal, as if its own call were wrong",
+        "A handler calls another server, which refuses the arguments, the caller or the method"
+        " name. The handler does not catch that error",
+        "The handler's caller [gets INTERNAL](errors.md#errors-of-nested-calls), which counts"
+        " against this server",
+        "The handler's caller gets the refusal, as if its own call were wrong",
         "To pass a refusal on, declare an exception, or raise a new `RpcError`",
         edition="0.4",
     )
     RAISES_DECLARED_BASE = Difference(
         "Client",
-        "A server raises a declared exception that the client's version of the service lacks",
-        "The proxy raises the [nearest base](types.md#exceptions) that its version declares",
-        "It raises `RpcError`",
-        "Catch the base where you catch `RpcError` for a newer exception",
+        "A server raises a [declared exception](types.md#exceptions) that the client's version"
+        " of the service lacks",
+        "The proxy raises the nearest base class that its version declares",
+        "The proxy raises `RpcError`",
+        "Catch the base class where you catch `RpcError` for a newer exception",
         edition="0.4",
     )
     IMPORTS_FILE_WITH_PACKAGE = Difference(
@@ -215,14 +224,14 @@ class Rule(Enum):
         "Server",
         "Only an interceptor's commit makes a result valid, as with `None` in `id: int`",
         "It is checked after the commit",
-        "It is [checked before](interceptors.md#the-reply), and the call fails",
+        "It is checked before, and the call fails",
         "Flush in the handler",
         edition="0.2",
         release="0.2",
     )
     SENDS_CHANGED_ARGUMENTS = Difference(
         "Client",
-        "The server's validation [would change an argument](types.md#models-in-arguments)",
+        "The server's validation would change an argument",
         "It arrives changed",
         "The call fails",
         "Pass a dict",
@@ -252,7 +261,7 @@ class Rule(Enum):
         "Server",
         "`libevrpc serve` starts several processes",
         "It forks unless the program has threads of Python or has called `process_index()`",
-        "It [also spawns](processes.md#start-methods) for native threads and process pools",
+        "It also spawns for native threads and process pools",
         "Pass `--start-method fork`",
         edition="0.2",
         is_silent=True,
