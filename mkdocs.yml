@@ -87,27 +87,18 @@ nav:
           - howto/errors.md
           - howto/deadlines.md
           - howto/balancing.md
-      - Secure a cluster:
-          - howto/secure-cluster.md
-          - howto/tls.md
-          - howto/tokens.md
-          - howto/center-keys.md
       - Operate a cluster:
+          - howto/secure-cluster.md
           - howto/deploy.md
           - howto/kubernetes.md
           - howto/steering.md
           - howto/monitoring.md
-          - howto/change-centers.md
           - howto/troubleshoot.md
+          - howto/change-centers.md
           - howto/upgrade.md
-          - howto/upgrade-from-0.1.md
-          - howto/embed-center.md
           - howto/registries.md
           - howto/proxies.md
       - Work with other systems:
-          - howto/grpcio-run.md
-          - howto/grpcio-server.md
-          - howto/grpcio-client.md
           - howto/grpc.md
           - howto/other-languages.md
           - howto/from-fastapi.md
@@ -119,7 +110,6 @@ nav:
       - explanation/balancing.md
       - explanation/centers.md
       - explanation/security.md
-      - ARCHITECTURE.md
   - Reference:
       - Python API:
           - reference/api/index.md
@@ -157,26 +147,24 @@ nav:
       - Exact behaviour:
           - reference/server.md
           - reference/processes.md
-          - reference/overload.md
           - reference/handlers.md
-          - reference/calls.md
-          - reference/streams.md
-          - reference/flow-control.md
-          - reference/interceptors.md
-          - reference/steering.md
           - reference/access.md
       - Protocols:
-          - reference/prpc.md
+          - reference/protocols.md
           - reference/grpc.md
           - reference/grpcio.md
           - reference/xds.md
           - reference/http.md
-          - reference/other-protocols.md
           - reference/lars.md
-      - Measurements:
-          - reference/benchmarks.md
-          - reference/cluster-benchmarks.md
+      - reference/benchmarks.md
   - Project:
       - CHANGELOG.md
-      - contributing.md
-      - design-goals.md
+      - UPGRADE-OLDER.md
+      - For contributors:
+          - contributing.md
+          - ARCHITECTURE.md
+          - center/README.md
+          - libevrpc/protocols/prpc/README.md
+          - libevrpc/protocols/README.md
+          - tools/bench/README.md
+          - tools/measure/README.md
