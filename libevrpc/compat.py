@@ -133,17 +133,19 @@ class Rule(Enum):
     READY_NEEDS_REGISTRY = Difference(
         "Server",
         "A server has a `registry`, and `ready_needs_registry` is not given",
-        "The server is [not ready](server.md) until it has first registered",
-        "The server is ready without its registration",
+        "The server is [not ready](server.md#readiness-and-the-registry) until it has first"
+        " registered",
+        "The server is ready without its registration, even if the centers refuse it",
         "Turn the setting off if the server must be ready without its registry",
         edition="0.4",
     )
     EAGER_REQUESTS = Difference(
         "Client",
         "The setting `eager_requests` is not given",
-        "It is on: over PRPC, a short call can pass an earlier [long request](limits.md)",
-        "It is off: a thread's calls arrive in order, and a stream's messages wait until the"
-        " server accepts it",
+        "It is on: over PRPC, a short call can pass an earlier"
+        " [long request](limits.md#eager-requests)",
+        "It is off: a thread's calls arrive in order, so they wait behind the long request of a"
+        " future or an awaited call. A stream's messages wait until the server accepts it",
         "If one call must start after another, wait for the first",
         edition="0.4",
         is_silent=True,
@@ -373,7 +375,12 @@ SWITCHES: Mapping[str, Mapping[str, Rule]] = {
     },
     "client": {"eager_requests": Rule.EAGER_REQUESTS},
 }
-"""The settings of each section that a rule turns on, unless they are given."""
+"""The settings of each section that a rule turns on, unless they are given.
+
+No edition turns on the following ones. `even_keys` and `spread_processes` send keys to other
+servers, so all clients of a service must agree on them. `keep_freed_bytes` retunes the allocator of
+the whole process. `concurrency_max = auto` refuses calls, which the callers must be ready for.
+"""
 
 
 def kept_releases() -> tuple[str, ...]:
