@@ -8,6 +8,7 @@ FROM python:3.13 AS build
 COPY setup.cfg setup.py pyproject.toml README.md LICENSE /src/
 COPY libevrpc /src/libevrpc
 COPY center /src/center
+# Add the extras that your servers need, such as zk for ZooKeeper.
 RUN pip wheel --wheel-dir /wheels '/src[crc,http,metrics]'
 
 FROM python:3.13-slim
