@@ -11,7 +11,7 @@ Three kinds of failed calls may be repeated:
   repeated, if the budget has a credit.
 
 Calls that are past their deadline or cancelled, and calls with any other answer, are not repeated.
-For a server that lacks the service or method, see `libevrpc.client.not_served`.
+`libevrpc.client.retry_rules` has the retries beside this policy, and their order.
 
 The budget exists because repeated work makes an overload worse. A call that was never executed has
 caused no work, so it is repeated even where no credit is left, and a rolling restart loses no call:

@@ -11,7 +11,8 @@ gets the next step. A call has these states:
 
 A hedged call can have two tries at once; the first reply ends it. A cancellation leads to `fail`
 from any state. Each try is reported to the router once, by `after` or by `abandon`.
-`libevrpc.channel.pending` has the states of one try.
+`libevrpc.channel.pending` has the states of one try, and `retry_rules` decides what follows from
+a failed one.
 """
 
 from __future__ import annotations
@@ -24,19 +25,30 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.balancing.faults import is_fault
-from libevrpc.balancing.retry import FailureKind, Retry, kind_of
+from libevrpc.balancing.retry import Retry
 from libevrpc.call.nested import Dependency, Hop, is_refusal, is_unexpected_refusal
 from libevrpc.call.stream import ClientStream
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.not_served import reports_missing, reports_missing_method
 from libevrpc.client.options import CallOptions
+from libevrpc.client.retry_rules import (
+    MOVES_MAX,
+    Action,
+    Failure,
+    History,
+    Lack,
+    Terms,
+    decide,
+    is_returned,
+    recalled_pause,
+)
 from libevrpc.encoding.compress import compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.observe.call_log import ClientCallLog
 from libevrpc.protocols.engine import NOT_SERVED_MARK, RequestExtras
-from libevrpc.protocols.events import Reply
+from libevrpc.protocols.events import IdleProcess, Reply
 from libevrpc.protocols.prpc.extensions import MOVED_FIELD, read_idle
 
 if TYPE_CHECKING:
@@ -55,16 +67,11 @@ _UNCHOSEN_RETRY_S = 0.01
 program's own balancer would choose one now."""
 _WAITING_MAX = 100_000
 """Futures and coroutines that may wait for one service to be ready; further ones fail."""
-_READY_RETRY_S = 0.05
-"""The pause of a call that waits for a ready server, after a try that no server has taken."""
-_RECALLED_RETRY_S = 0.2
-"""The mean pause of a recalled call after a try that no server has taken."""
-_MOVES_MAX = 4
-"""How often a call goes to an idle process, which another call may reach first each time."""
 _STREAM_FAULTS = StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS
 """The faults of a stream that has begun. A deadline or a stop of its server is its usual end."""
 _SENT = Reply(0, 0, "", b"")
 """The end of a one-way call."""
+_NO_HISTORY = History()
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,15 +105,7 @@ class Attempts:
         RpcError: 1003, the request is too long; 1008, no time is left.
     """
 
-    _retries = 0  # of all kinds
-    # The retries that `retries_max` does not count: after a server that is unlisted, unreachable
-    # (`fails_fast`), stopping or without the service, after a wait for a place, and those of
-    # `_further_retry`.
-    _free_retries = 0
-    _refusals = 0  # by servers that lack the service
     _missing_method: RpcError | None = None  # the latest refusal by a server that lacks the method
-    _drain_ends_s = 0.0  # of the server from which the call was recalled
-    _idle_connection_met = False
     _found_no_server = False
 
     def __init__(
@@ -123,10 +122,8 @@ class Attempts:
         self.stream = stream
         self.oneway = oneway
         self._payload = payload
-        self._status_retries = 0  # the free retries by the method's own policy
-        self._moves = 0
+        self._history = _NO_HISTORY
         self._idle_process: Endpoint | None = None  # where the next try is to go
-        self._tried: tuple[Endpoint, ...] = ()
         self._extras: RequestExtras | None = None
         self._log: ClientCallLog | None = None
         self._endpoint: Endpoint | None = None  # of the latest try
@@ -172,11 +169,12 @@ class Attempts:
     def route(self, now_s: float) -> tuple[Endpoint, Channel] | Retry | Wait | RpcError:
         """Choose the server of the next try."""
         router = self.options.router
+        history = self._history
         if self.options.waits_for is not None:
             step = self._wait_for_ready(self.options.waits_for, now_s)
             if step is not None:
                 return step
-        if self._status_retries and now_s >= self.deadline_s:
+        if history.status_retries and now_s >= self.deadline_s:
             return RpcError.from_errno(Errno.TIMED_OUT, "deadline reached before the next retry")
         if self._idle_process is not None:
             picked = router.pick_idle(self._idle_process, now_s)
@@ -186,14 +184,14 @@ class Attempts:
         try:
             if router.redirects:
                 spec, key = self.options.spec, self.options.key
-                picked = router.pick_for(spec.service, spec.method, key, self._tried, now_s)
+                picked = router.pick_for(spec.service, spec.method, key, history.tried, now_s)
             else:
-                picked = router.pick(self.options.key, self._tried, now_s)
+                picked = router.pick(self.options.key, history.tried, now_s)
         except RpcError as error:  # the client is closed, or every server is at its limit
-            return self._pause_recalled(now_s) or error
+            return recalled_pause(history, self._terms(), now_s) or error
         if picked is not None:
             return picked
-        return self._pause_recalled(now_s) or self._wait_for_endpoints(now_s)
+        return recalled_pause(history, self._terms(), now_s) or self._wait_for_endpoints(now_s)
 
     def _wait_for_ready(self, connectivity: Connectivity, now_s: float) -> Wait | RpcError | None:
         """Return the next step of a call that needs a connected server; None if there is one."""
@@ -246,12 +244,12 @@ class Attempts:
         if now_s != self.started_s:
             timeout_ms = max(1, math.ceil((self.deadline_s - now_s) * 1000.0))
         if options.idempotent:  # the last try stays with a silent server
-            call.repeatable = self._has_retries_left()
+            call.repeatable = self._history.counted < options.router.retries_max
             call.hedged = options.hedged and not self.oneway
         if not options.router.retries_max:
             call.pinned = True
             call.in_broadcast = options.in_broadcast
-        call.stays = options.key is not None or self._moves >= _MOVES_MAX
+        call.stays = options.key is not None or self._history.moves >= MOVES_MAX
         if extras is not None:
             call.oneway = self.oneway
             call.stream = self.stream
@@ -316,106 +314,96 @@ class Attempts:
         return stream.waited_s(placed_s, now_s, succeeded)
 
     def _after_failure(self, call: ClientCall, now_s: float) -> Step:
-        failure = call.failure
-        reply = call.reply
-        if failure is None and reply is not None and reply.error_code:
-            if reply.error_code == Errno.LIMIT and (step := self._after_move(call, reply, now_s)):
-                return step
-            error = RpcError.from_errno(reply.error_code, reply.error_text, reply.user_fields)
-            stopping = error.errno == Errno.STOPPING
-            if stopping or not self.oneway:
-                sent = not self.oneway or error.code is not StatusCode.UNAVAILABLE
-                return self._after_error(call, error, sent, stopping, now_s)
-        if failure is None or (self.oneway and failure.sent):
+        """Report a try that has failed or is one-way, and carry out what the rules decide."""
+        router = self.options.router
+        failure = self._failure_of(call)
+        if failure is None:
             self.abandon(call, now_s)
             return _SENT
-        has_free_retry = call.unplaced or not self._idle_connection_met
-        if failure.stale and not failure.sent and has_free_retry:
-            # The server has just ended this connection because it was idle: that is no fault of
-            # the server, and costs the call none of its retries.
-            self._idle_connection_met = True
+        error = failure.error
+        if is_returned(failure, self._history):
             self.abandon(call, now_s)
-            return Retry(0.0)
-        error = RpcError.from_errno(failure.errno, failure.text)
-        if call.origin and failure.errno == Errno.TIMED_OUT:
-            error.origin = call.origin
-        if failure.errno == Errno.BAD_RESPONSE:  # the peer does not keep to the protocol
-            error.over_grpc(StatusCode.UNAVAILABLE)
-        broken = error.code is StatusCode.UNAVAILABLE
-        return self._after_error(call, error, failure.sent, broken, now_s)
+        elif lack := self._report_lack(call, error, now_s):
+            failure.lack = lack
+            failure.sent = True
+        else:
+            self._report_failure(call, error, failure.broken, now_s)
+        decision = decide(failure, self._history, self._terms(), now_s)
+        self._history = decision.history
+        if decision.action is Action.FAIL:
+            if failure.undelivered:
+                # A server that is down must not hide that the method's name may be wrong.
+                return self._missing_method or _joined(error, router.registry_error())
+            return error
+        if decision.action is Action.RESEND:
+            if offer := _offer_in(call):
+                self._idle_process = sibling_of(call.endpoint, offer.number, offer.port_offset)
+        elif self._log is not None:
+            self._log.on_retry(error)
+        if decision.action is Action.AWAIT_REGISTRY:
+            return self._wait(router.registry_answered, error, now_s)
+        return Retry(decision.delay_s)
 
-    def _after_move(self, call: ClientCall, reply: Reply, now_s: float) -> Retry | None:
-        """Return the next step if the server has returned the call for an idle process.
-
-        That is neither a failure nor a retry: the call has only waited in another queue so far.
-        """
-        offer = read_idle((reply.user_fields or {}).get(MOVED_FIELD, ""))
-        if offer is None or self._moves >= _MOVES_MAX:
+    def _failure_of(self, call: ClientCall) -> Failure | None:
+        """Describe how a try has failed; return None if a one-way request counts as sent."""
+        reply = call.reply
+        if (cause := call.failure) is not None:
+            error = RpcError.from_errno(cause.errno, cause.text)
+            if call.origin and cause.errno == Errno.TIMED_OUT:
+                error.origin = call.origin
+            if cause.errno == Errno.BAD_RESPONSE:  # the peer does not keep to the protocol
+                error.over_grpc(StatusCode.UNAVAILABLE)
+            failure = Failure(error, call.endpoint, cause.sent)
+            failure.broken = error.code is StatusCode.UNAVAILABLE
+            failure.stale = cause.stale and not cause.sent
+            has_arrived = cause.sent
+        elif reply is not None and reply.error_code:
+            error = RpcError.from_errno(reply.error_code, reply.error_text, reply.user_fields)
+            sent = not self.oneway or error.code is not StatusCode.UNAVAILABLE
+            failure = Failure(error, call.endpoint, sent)
+            failure.broken = error.errno == Errno.STOPPING
+            failure.offers_move = _offer_in(call) is not None
+            has_arrived = not (failure.broken or is_returned(failure, self._history))
+        else:
             return None
-        self.abandon(call, now_s)
-        self._moves += 1
-        self._idle_process = sibling_of(call.endpoint, offer.number, offer.port_offset)
-        return Retry(0.0)
+        if self.oneway and has_arrived:
+            return None
+        failure.dialled = call.dialled
+        failure.unplaced = call.unplaced
+        failure.committed = call.has_headers or (self.stream is not None and self.stream.connected)
+        failure.drain_ends_s = call.drain_ends_s
+        return failure
 
-    def _after_error(
-        self, call: ClientCall, error: RpcError, sent: bool, broken: bool, now_s: float
-    ) -> Step:
-        """Return what follows from a failed try.
-
-        Args:
-            sent: the request may have reached the server.
-            broken: the connection failed, or the server is stopping.
-        """
+    def _terms(self) -> Terms:
         options = self.options
+        return Terms(
+            options.router,
+            self.deadline_s,
+            idempotent=options.idempotent,
+            fails_fast=options.settings.fails_fast,
+            waits_for_ready=options.waits_for is not None,
+            status_policy=options.spec.status_retries,
+        )
+
+    def _report_lack(self, call: ClientCall, error: RpcError, now_s: float) -> Lack | None:
+        """Report a try whose server lacks the service or the method; return None for any other."""
         router = self.options.router
-        endpoint = call.endpoint
-        spec = options.spec
-        if reports_missing(spec.service, error.errno, error.text):
-            return self._after_missing(call, error, True, now_s)
-        if _is_marked(call) or reports_missing_method(
+        spec = self.options.spec
+        is_marked = _is_marked(call)
+        is_service = reports_missing(spec.service, error.errno, error.text)
+        if is_service:
+            method = ""
+        elif is_marked or reports_missing_method(
             spec.service, spec.method, error.errno, error.text
         ):
-            return self._after_missing(call, error, False, now_s)
-        self._report_failure(call, error, broken, now_s)
-        not_delivered = broken and not sent
-        if not_delivered and not router.is_listed(endpoint):
-            # The endpoint comes from the cache, or has left the list meanwhile: the server is
-            # probably gone.
-            self._note_retry(endpoint, error, free=True)
-            if router.has_untried(self._tried):
-                return Retry(0.0)
-            return self._wait(router.registry_answered, error, now_s)
-        if not_delivered and call.unplaced and now_s < self.deadline_s and not router.closed:
-            # The call has only waited beside the connection that has ended.
-            self._note_retry(endpoint, error, free=True)
-            return Retry(0.0)
-        if retry := self._retry_recalled(call, kind_of(error, sent), now_s):
-            self._note_retry(endpoint, error, free=True)
-            return retry
-        dial_failed = call.dialled and not sent and error.errno != Errno.STOPPING
-        fails_fast = dial_failed and options.settings.fails_fast
-        if fails_fast and self._may_dial_another(endpoint, now_s):
-            # grpcio's programs expect any server that can be connected.
-            self._note_retry(endpoint, error, free=True)
-            return Retry(0.0)
-        step = router.next_step(
-            error,
-            sent=sent,
-            idempotent=options.idempotent,
-            retries=self._retries - self._free_retries,
-            now_s=now_s,
-            deadline_s=self.deadline_s,
-        )
-        if isinstance(step, Retry) and not fails_fast:
-            self._note_retry(endpoint, error, free=False)
-            return step
-        if retry := self._further_retry(call, error, sent, now_s):
-            self._note_retry(endpoint, error, free=True)
-            return retry
-        if not_delivered:
-            # A server that is down must not hide that the method's name may be wrong.
-            return self._missing_method or _joined(error, router.registry_error())
-        return error
+            method = spec.method
+            self._missing_method = error
+        else:
+            return None
+        self.abandon(call, now_s)
+        router.ask_registry(now_s)
+        others_may_have_it = router.note_lacking(call.endpoint, spec.service, now_s, method)
+        return Lack(is_service, is_marked, others_may_have_it)
 
     def _report_failure(
         self, call: ClientCall, error: RpcError, broken: bool, now_s: float
@@ -441,58 +429,6 @@ class Attempts:
         else:
             router.failed(call.endpoint, error, now_s, latency_s, broken)
 
-    def _may_dial_another(self, unreachable: Endpoint, now_s: float) -> bool:
-        router = self.options.router
-        # An endpoint that comes again ends the call: the balancer may choose no other.
-        if unreachable in self._tried or now_s >= self.deadline_s or router.closed:
-            return False
-        return router.has_untried((*self._tried, unreachable))
-
-    def _is_committed(self, call: ClientCall) -> bool:
-        """Return True if the server has begun to answer, after which gRPC allows no retry."""
-        return call.has_headers or (self.stream is not None and self.stream.connected)
-
-    def _retry_recalled(self, call: ClientCall, kind: FailureKind, now_s: float) -> Retry | None:
-        """Return the free retry of a call that was recalled from a stopping server."""
-        if kind not in (FailureKind.NEVER_EXECUTED, FailureKind.OVERLOAD):
-            return None
-        if call.drain_ends_s and now_s < self.deadline_s:
-            self._drain_ends_s = max(self._drain_ends_s, call.drain_ends_s)
-            return Retry(0.0)
-        return self._pause_recalled(now_s)
-
-    def _pause_recalled(self, now_s: float) -> Retry | None:
-        """Let a recalled call wait for a server, as long as it could have waited in its queue."""
-        router = self.options.router
-        if now_s >= self._drain_ends_s or router.closed:
-            return None
-        delay_s = _RECALLED_RETRY_S * (0.5 + router.random())
-        if now_s + delay_s >= self.deadline_s:
-            return None
-        return Retry(delay_s)
-
-    def _further_retry(
-        self, call: ClientCall, error: RpcError, sent: bool, now_s: float
-    ) -> Retry | None:
-        """Return the retry that the call or its method asks for beyond the client's policy."""
-        options = self.options
-        delay_s = None
-        policy = options.spec.status_retries
-        is_unsent = kind_of(error, sent) is FailureKind.NEVER_EXECUTED
-        waits_for_ready = options.waits_for is not None and is_unsent
-        # A throttle also counts the failure of a call that cannot be retried for another reason.
-        is_covered = policy is not None and not waits_for_ready and policy.covers(error)
-        if options.router.closed or self._is_committed(call):
-            return None
-        if waits_for_ready:
-            delay_s = _READY_RETRY_S
-        elif policy is not None and is_covered and now_s < self.deadline_s:
-            delay_s = policy.delay_s(error, self._status_retries, options.router.random())
-            self._status_retries += 1
-        if delay_s is None:
-            return None
-        return Retry(min(delay_s, max(0.0, self.deadline_s - now_s)))
-
     def _is_cut_short(self, error: RpcError, now_s: float) -> bool:
         """Return True if an inherited deadline has ended the call, or cancelled its handler."""
         return self.options.own_timeout_s > 0.0 and self._is_expiry(error, now_s)
@@ -502,27 +438,12 @@ class Attempts:
         expired = now_s >= self.deadline_s - _EARLY_S
         return expired and error.code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
 
-    def _note_retry(self, endpoint: Endpoint, error: RpcError, *, free: bool) -> None:
-        if self._log is not None:
-            self._log.on_retry(error)
-        self._retries += 1
-        if free:
-            self._free_retries += 1
-        self._avoid(endpoint)
-
-    def _has_retries_left(self) -> bool:
-        return self._retries - self._free_retries < self.options.router.retries_max
-
-    def _avoid(self, endpoint: Endpoint) -> None:
-        if endpoint not in self._tried:
-            self._tried = (*self._tried, endpoint)
-
     def may_hedge(self, now_s: float) -> bool:
         """Return True if a second try is to go to another server, beside the one that runs."""
         if self._endpoint is None:
             return False
-        self._avoid(self._endpoint)
-        return self.options.router.may_hedge(self._tried, now_s)
+        self._history = self._history.avoiding(self._endpoint)
+        return self.options.router.may_hedge(self._history.tried, now_s)
 
     def after_wait(self, wait: Wait) -> Retry | RpcError:
         """Return what follows from a wait whose event has not come."""
@@ -544,43 +465,6 @@ class Attempts:
         if wait.until_s >= self.deadline_s:
             code = StatusCode.DEADLINE_EXCEEDED
         return copy(error).over_grpc(code)  # other calls may have the same error
-
-    # -- servers that lack the service or method ----------------------------------------
-
-    def _after_missing(
-        self, call: ClientCall, error: RpcError, is_service: bool, now_s: float
-    ) -> Step:
-        """Return what follows from a server's report that it lacks the service, or the method."""
-        options = self.options
-        router = self.options.router
-        endpoint = call.endpoint
-        self.abandon(call, now_s)
-        router.ask_registry(now_s)
-        method = "" if is_service else options.spec.method
-        others_may_have_it = router.note_lacking(endpoint, options.spec.service, now_s, method)
-        if not is_service:
-            self._missing_method = error
-        # A program may ask for a method to learn whether it exists, so that search is short, and
-        # does not wait for a registry.
-        is_free = is_service and _is_marked(call)
-        may_wait = is_service and not router.is_listed(endpoint)  # The list may be the cache's.
-        if is_free:
-            # It costs no retry, so the number of servers has to end the search.
-            may_repeat = router.retries_max > 0 and self._refusals <= len(router.endpoints())
-        else:
-            may_repeat = (_is_marked(call) or options.idempotent) and self._has_retries_left()
-        may_retry = may_repeat and now_s < self.deadline_s and not self._is_committed(call)
-        if may_retry and (others_may_have_it or may_wait):
-            if is_free:
-                self._refusals += 1
-            self._note_retry(endpoint, error, free=is_free)
-            if others_may_have_it:
-                return Retry(0.0)
-            return self._wait(router.registry_answered, error, now_s)
-        if (retry := self._further_retry(call, error, True, now_s)) is None:
-            return error
-        self._note_retry(endpoint, error, free=True)
-        return retry
 
     # -- the end ------------------------------------------------------------------------
 
@@ -670,11 +554,19 @@ class Attempts:
 
     def _note_end(self, outcome: Reply | RpcError, now_s: float) -> None:
         options = self.options
-        end = (outcome, self._endpoint, self._retries, now_s - self.started_s)
+        end = (outcome, self._endpoint, self._history.retries, now_s - self.started_s)
         if options.controller is not None:
             options.controller.note_end(*end)
         elif options.settings.intercepted:
             options.end = end
+
+
+def _offer_in(call: ClientCall) -> IdleProcess | None:
+    """Return the idle process for which the server has returned a call, if it has."""
+    reply = call.reply
+    if reply is None or call.failure is not None or reply.error_code != Errno.LIMIT:
+        return None
+    return read_idle((reply.user_fields or {}).get(MOVED_FIELD, ""))
 
 
 def _is_marked(call: ClientCall) -> bool:
