@@ -15,8 +15,9 @@ from google.protobuf.message import DecodeError
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
+from libevrpc.client.wrapping_resolver import WrappingResolver
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import Errno, RpcError
+from libevrpc.errors import Errno
 from libevrpc.gen.internal_pb2 import ProcessesResponse
 from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.net.eventloop import EventLoop
@@ -59,13 +60,14 @@ class _Found(NamedTuple):
     confirmed: frozenset[Endpoint] = frozenset()
 
 
-class ProcessResolver:
-    """Passes on the list of another resolver, with processes in place of servers; see `Resolver`.
+class ProcessResolver(WrappingResolver):
+    """Passes on the list of another resolver, with processes in place of servers.
 
     Behind a port mapping, the port of a process may be closed, or belong to another program. So the
     processes are listed only once one of them has confirmed the id of its server, and never one
     that names another id or is silent. One whose port is closed is listed too: it may be
-    restarting, and is needed when the next one restarts. All state belongs to the background loop.
+    restarting, and is needed when the next one restarts. The first list waits briefly for the
+    answers, or keys would move.
 
     Args:
         open_channel: makes a channel of PRPC.
@@ -79,13 +81,8 @@ class ProcessResolver:
         open_channel: Callable[[Endpoint], Channel],
         dial_s: float,
     ) -> None:
-        self._inner = inner
-        self._loop = loop
-        self._open_channel = open_channel
+        super().__init__(inner, loop, open_channel)
         self._timeout_s = dial_s + _ANSWER_S
-        self._on_update: Callable[[EndpointSet], object] | None = None
-        self._listed = EndpointSet(())
-        self._passed: EndpointSet | None = None
         self._found: dict[Endpoint, _Found] = {}  # the servers that have answered or failed
         self._asking: set[Endpoint] = set()
         self._waits: dict[Endpoint, Timer] = {}  # see `_after_patience`
@@ -93,25 +90,10 @@ class ProcessResolver:
         self._timer: Timer | None = None
         self._again_s = _AGAIN_MIN_S
 
-    def start(self, on_update: Callable[[EndpointSet], object]) -> None:
-        """See `Resolver`. The first list waits briefly for the answers, or keys would move."""
-        self._on_update = on_update
-        self._inner.start(lambda listed: self._loop.post(partial(self._take_list, listed)))
-
-    def error_state(self) -> RpcError | None:
-        """See `Resolver`."""
-        return self._inner.error_state()
-
     def refresh(self) -> None:
         """See `Resolver`."""
-        self._inner.refresh()
+        super().refresh()
         self._loop.post(self._survey)
-
-    def close(self) -> None:
-        """See `Resolver`."""
-        self._inner.close()
-        self._on_update = None
-        self._loop.post(self._close)
 
     def _close(self) -> None:
         for timer in filter(None, [self._timer, *self._waits.values()]):
@@ -208,10 +190,9 @@ class ProcessResolver:
         if self._listed.endpoints and not endpoints:  # All servers are new, and are being asked.
             return
         made = replace(self._listed, endpoints=tuple({e.address: e for e in endpoints}.values()))
-        if made != self._passed and (on_update := self._on_update) is not None:
-            self._passed = made
+        if made != self._passed:
             self._again_s = _AGAIN_MIN_S
-            on_update(made)
+        self._publish(made)
 
     def _ask(self, endpoint: Endpoint, on_answer: Callable[[_Answer], object]) -> None:
         """Ask for the processes on a connection of their own."""

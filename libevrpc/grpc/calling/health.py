@@ -18,6 +18,7 @@ from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.future import Completion
 from libevrpc.client.method import MethodSpec
+from libevrpc.client.wrapping_resolver import WrappingResolver
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.gen.health_pb2 import HealthCheckRequest, HealthCheckResponse
@@ -53,11 +54,11 @@ class HealthCheck:
     backoff: BackoffPolicy
 
 
-class HealthResolver:
-    """Passes on the list of another resolver without its unhealthy servers; see `Resolver`.
+class HealthResolver(WrappingResolver):
+    """Passes on the list of another resolver without its unhealthy servers.
 
     Each server is watched on a connection of its own, since the router closes those of servers that
-    leave the list. All state belongs to the background loop.
+    leave the list.
     """
 
     def __init__(
@@ -67,36 +68,19 @@ class HealthResolver:
         loop: EventLoop,
         open_channel: Callable[[Endpoint], Channel],
     ) -> None:
+        super().__init__(inner, loop, open_channel)
         self._check = check
-        self._inner = inner
-        self._loop = loop
-        self._open_channel = open_channel
-        self._on_update: Callable[[EndpointSet], object] | None = None
-        self._listed = EndpointSet(())
-        self._passed: EndpointSet | None = None
         self._watches: dict[str, _Watch] = {}  # by address
-
-    def start(self, on_update: Callable[[EndpointSet], object]) -> None:
-        """See `Resolver`."""
-        self._on_update = on_update
-        self._inner.start(lambda listed: self._loop.post(partial(self._take_list, listed)))
 
     def error_state(self) -> RpcError | None:
         """See `Resolver`."""
         passed = self._passed
         if passed is not None and passed.unusable:
             return RpcError(StatusCode.UNAVAILABLE, passed.unusable)
-        return self._inner.error_state()
+        return super().error_state()
 
-    def refresh(self) -> None:
-        """See `Resolver`."""
-        self._inner.refresh()
-
-    def close(self) -> None:
-        """See `Resolver`."""
-        self._inner.close()
-        self._on_update = None
-        self._loop.post(partial(self._take_list, EndpointSet(())))
+    def _close(self) -> None:
+        self._take_list(EndpointSet(()))
 
     def _take_list(self, listed: EndpointSet) -> None:
         self._listed = EndpointSet(()) if self._on_update is None else listed
@@ -119,9 +103,7 @@ class HealthResolver:
         if faults and len(faults) == len(watches):
             listed = replace(listed, unusable=f"no server is healthy; {faults[0]}")
             self._inner.refresh()
-        if (on_update := self._on_update) is not None and listed != self._passed:
-            self._passed = listed
-            on_update(listed)
+        self._publish(listed)
 
 
 class _Watch:
