@@ -108,7 +108,6 @@ class RpcServer:
         self._parts = ServerParts(
             self, self.part_factories(), interceptors, ssl_context, ready_check, hooks
         )
-        self._threads = self._parts.threads  # The fixtures of 0.2.0's contract suite read this.
 
     def part_factories(self) -> PartFactories:
         """Return the functions that make this server's TLS, ports and adapters. Not for users."""
@@ -363,7 +362,7 @@ class RpcServer:
         group = self._parts.state.group
         if group is not None:
             return group.figures().counts
-        return self._threads.statistics(self._parts.services.methods)
+        return self._parts.threads.statistics(self._parts.services.methods)
 
 
 def parts_of(server: RpcServer) -> ServerParts:

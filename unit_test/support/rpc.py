@@ -164,7 +164,7 @@ def is_postponing(server: RpcServer) -> bool:
 
 def pool_of(server: RpcServer) -> tuple[PoolThread, ...]:
     """Return the pool threads of a server, for tests that look inside."""
-    return server._threads.pool  # noqa: SLF001
+    return server._parts.threads.pool  # noqa: SLF001
 
 
 def token_frame(token: bytes) -> bytes:
