@@ -188,7 +188,9 @@ class Stream:
     def check_length(self, data: bytes) -> None:
         """Raise RpcError if a message is too long. Not for users."""
         if len(data) > self._message_bytes_max:
-            raise self._too_long(data)
+            text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
+            error = RpcError(StatusCode.INVALID_ARGUMENT, text)
+            raise error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)
 
     def end(self, error: RpcError | None, *, drop: bool = False) -> None:
         """End the stream; the reader gets `error` after the messages, unless these are dropped.
@@ -252,10 +254,6 @@ class Stream:
             self._error_known = True
             raise copy(self._error)  # the stream must not keep the frames of its readers
 
-    def _too_long(self, data: bytes) -> RpcError:
-        text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
-        return RpcError(StatusCode.INVALID_ARGUMENT, text).over_grpc(StatusCode.RESOURCE_EXHAUSTED)
-
     def _writable(self) -> bool:
         if self._ended or self._sent_all:
             return True
@@ -273,8 +271,7 @@ class Stream:
             self._raise_error()
             raise RpcError(StatusCode.FAILED_PRECONDITION, "the stream takes no more messages")
         data = b"".join((data,))  # copies what its owner could change, and refuses text
-        if len(data) > self._message_bytes_max:
-            raise self._too_long(data)
+        self.check_length(data)
         assert self._binding is not None
         if self.compress_type:
             data = self._binding.engine.deflated(self._id, data, self.compress_type)
