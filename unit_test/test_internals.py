@@ -18,15 +18,16 @@ import grpc
 import pydantic
 import pytest
 
-from libevrpc import gil, native, testing
+from libevrpc import gil, testing
 from libevrpc.encoding.typed.models.schemas import RELEASE, Schema, WrongTypeError
 from libevrpc.grpc import private
 from libevrpc.grpc.serving.options import translate
 from libevrpc.server.connection.session import Session
 from libevrpc.server.monitoring.stacks import awaiting_stack, thread_stacks
 from libevrpc.server.services.handlers import has_no_body
+from unit_test.support.data_plane import IS_ALL_C
 
-needs_c = pytest.mark.skipif(not native.IS_WHOLE, reason="the C extension is not in use")
+needs_c = pytest.mark.skipif(not IS_ALL_C, reason="the C extension is not in use")
 
 EXITING = """
 import atexit, os

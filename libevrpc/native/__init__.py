@@ -23,7 +23,6 @@ from libevrpc.system import system
 __all__ = [
     "DESCRIPTION",
     "IN_USE",
-    "IS_WHOLE",
     "Lock",
     "accelerated",
     "replace_time",
@@ -50,8 +49,6 @@ def _load() -> tuple[ModuleType | None, str]:
 
 _module, DESCRIPTION = _load()
 IN_USE = _module is not None
-IS_WHOLE = IN_USE and not IS_FREE_THREADED
-"""Loops and calls run in C, and not only the codecs."""
 Lock: Callable[[], threading.Lock] = getattr(_module, "Lock", threading.Lock)
 """Makes a lock that each call takes. It has no time-outs."""
 

@@ -37,11 +37,12 @@ from libevrpc.protocols.events import Head, MessageLimits, Reply, Request
 from libevrpc.protocols.prpc import codec
 from libevrpc.server.calls.table import CallTable
 from libevrpc.server.connection.session import Session
+from unit_test.support.data_plane import IS_ALL_C
 from unit_test.support.rpc import ECHO, WAIT_S, Raw, body, echo_pb2, request, wait_until
 
 pytestmark = pytest.mark.live
 needs_c = pytest.mark.skipif(not native.IN_USE, reason=f"data plane: {native.DESCRIPTION}")
-needs_all_c = pytest.mark.skipif(not native.IS_WHOLE, reason=f"data plane: {native.DESCRIPTION}")
+needs_all_c = pytest.mark.skipif(not IS_ALL_C, reason=f"data plane: {native.DESCRIPTION}")
 CODECS = {"FrameCutter", "EncoderCore", "DecoderCore"}
 
 PACKAGE = Path(native.__file__).parent.parent
@@ -78,7 +79,7 @@ def test_a_type_has_the_attributes_and_methods_of_its_class(path, name):
     if "__slots__" not in names:
         names |= set(vars(reference(None, None)))
     in_c = native.replaceable(reference)
-    assert (in_c is not reference) == (native.IS_WHOLE or name in CODECS)
+    assert (in_c is not reference) == (IS_ALL_C or name in CODECS)
     assert in_c is reference or public(vars(in_c)) == public(names)
 
 

@@ -5,18 +5,18 @@ import logging
 
 import pytest
 
-from libevrpc import native
 from libevrpc.net.eventloop import EventLoop
+from unit_test.support.data_plane import IS_ALL_C
 from unit_test.support.pausing import racing
 
 # C has no lines to pause at, so test_without_c.py runs the races in a process of their own.
-collect_ignore_glob = ["test_*_races.py"] if native.IS_WHOLE else ["test_without_c.py"]
+collect_ignore_glob = ["test_*_races.py"] if IS_ALL_C else ["test_without_c.py"]
 
 
 @pytest.fixture
 def race(request, caplog):
     """Give a `Race` in which the library waits. An error in the log fails the test."""
-    if native.IS_WHOLE:
+    if IS_ALL_C:
         pytest.skip("C has no lines to pause at: set LIBEVRPC_PURE=1")
     with racing(request.config.getoption("race_pauses")) as made:
         yield made
