@@ -93,30 +93,32 @@ class ProcessResolver(WrappingResolver):
     def refresh(self) -> None:
         """See `Resolver`."""
         super().refresh()
-        self._loop.post(self._survey)
+        self.loop.post(self._survey)
 
-    def _close(self) -> None:
+    def stop_asking(self) -> None:
+        """See `WrappingResolver`."""
         for timer in filter(None, [self._timer, *self._waits.values()]):
-            self._loop.cancel(timer)
+            self.loop.cancel(timer)
         for channel in list(self._channels):
             channel.close("client is closed")
 
-    def _take_list(self, listed: EndpointSet) -> None:
-        self._listed = listed
+    def take_list(self, listed: EndpointSet) -> None:
+        """See `WrappingResolver`."""
+        self.listed = listed
         self._found = {each: self._found[each] for each in listed.endpoints if each in self._found}
         self._survey()
         self._pass_on()
 
     def _survey(self) -> None:
-        if self._on_update is None:
+        if self.on_update is None:
             return
-        for server in set(self._listed.endpoints) - self._asking:
+        for server in set(self.listed.endpoints) - self._asking:
             self._asking.add(server)
             self._after_patience(server, _Found)
             self._ask(server, partial(self._ask_processes, server))
         if self._timer is not None:
-            self._loop.cancel(self._timer)
-        self._timer = self._loop.call_at(monotonic_s() + self._again_s, self._survey)
+            self.loop.cancel(self._timer)
+        self._timer = self.loop.call_at(monotonic_s() + self._again_s, self._survey)
         self._again_s = min(2.0 * self._again_s, _AGAIN_MAX_S)
 
     def _after_patience(self, server: Endpoint, so_far: Callable[[], _Found]) -> None:
@@ -127,9 +129,9 @@ class ProcessResolver(WrappingResolver):
                 self._take(server, so_far())
 
         if (earlier := self._waits.pop(server, None)) is not None:
-            self._loop.cancel(earlier)
+            self.loop.cancel(earlier)
         if server not in self._found:
-            self._waits[server] = self._loop.call_at(monotonic_s() + _PATIENCE_S, list_it)
+            self._waits[server] = self.loop.call_at(monotonic_s() + _PATIENCE_S, list_it)
 
     def _ask_processes(self, server: Endpoint, answer: _Answer) -> None:
         """Ask the processes of a server that are not confirmed yet."""
@@ -160,7 +162,7 @@ class ProcessResolver(WrappingResolver):
             elif own is not _Failure.SILENT and (own.server_id, own.number) == expected:
                 confirmed.add(process)
             # Closing the client fails all open questions, which says nothing about the server.
-            is_open = self._on_update is not None
+            is_open = self.on_update is not None
             if is_open and not (asked or confirmed) and server_id != known.server_id:
                 log.warning(_UNREACHABLE, server, process)
             settle_if_done()
@@ -176,23 +178,23 @@ class ProcessResolver(WrappingResolver):
             self._ask(process, partial(take, process))
 
     def _take(self, server: Endpoint, found: _Found) -> None:
-        if self._found.get(server) != found and server in self._listed.endpoints:
+        if self._found.get(server) != found and server in self.listed.endpoints:
             self._found[server] = found
             self._pass_on()
 
     def _pass_on(self) -> None:
         endpoints: list[Endpoint] = []
-        for server in self._listed.endpoints:
-            if server not in self._found and self._passed is None:
+        for server in self.listed.endpoints:
+            if server not in self._found and self.passed is None:
                 return
             if server in self._found:
                 endpoints += self._found[server].processes or [server]
-        if self._listed.endpoints and not endpoints:  # All servers are new, and are being asked.
+        if self.listed.endpoints and not endpoints:  # All servers are new, and are being asked.
             return
-        made = replace(self._listed, endpoints=tuple({e.address: e for e in endpoints}.values()))
-        if made != self._passed:
+        made = replace(self.listed, endpoints=tuple({e.address: e for e in endpoints}.values()))
+        if made != self.passed:
             self._again_s = _AGAIN_MIN_S
-        self._publish(made)
+        self.publish(made)
 
     def _ask(self, endpoint: Endpoint, on_answer: Callable[[_Answer], object]) -> None:
         """Ask for the processes on a connection of their own."""
@@ -202,9 +204,9 @@ class ProcessResolver(WrappingResolver):
             channel.close("the processes are known")
             on_answer(_answer_of(call))
 
-        if self._on_update is None:
+        if self.on_update is None:
             return
-        channel = self._open_channel(endpoint)
+        channel = self.open_channel(endpoint)
         self._channels.add(channel)
         connection = channel.connection()
         call = ClientCall(connection.next_id(), monotonic_s() + self._timeout_s, on_done)

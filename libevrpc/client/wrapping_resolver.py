@@ -21,47 +21,51 @@ class WrappingResolver(ABC):
 
     Args:
         open_channel: makes the channel on which a server is asked.
+
+    Attributes:
+        on_update: gets the lists that are passed on; None before `start` and after `close`.
+        listed, passed: the last list of the inner resolver, and the last one that was passed on.
     """
 
     def __init__(
         self, inner: Resolver, loop: EventLoop, open_channel: Callable[[Endpoint], Channel]
     ) -> None:
-        self._inner = inner
-        self._loop = loop
-        self._open_channel = open_channel
-        self._on_update: Callable[[EndpointSet], object] | None = None  # None also after `close`
-        self._listed = EndpointSet(())
-        self._passed: EndpointSet | None = None
+        self.inner = inner
+        self.loop = loop
+        self.open_channel = open_channel
+        self.on_update: Callable[[EndpointSet], object] | None = None
+        self.listed = EndpointSet(())
+        self.passed: EndpointSet | None = None
 
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
         """See `Resolver`."""
-        self._on_update = on_update
-        self._inner.start(lambda listed: self._loop.post(partial(self._take_list, listed)))
+        self.on_update = on_update
+        self.inner.start(lambda listed: self.loop.post(partial(self.take_list, listed)))
 
     def error_state(self) -> RpcError | None:
         """See `Resolver`."""
-        return self._inner.error_state()
+        return self.inner.error_state()
 
     def refresh(self) -> None:
         """See `Resolver`."""
-        self._inner.refresh()
+        self.inner.refresh()
 
     def close(self) -> None:
         """See `Resolver`."""
-        self._inner.close()
-        self._on_update = None
-        self._loop.post(self._close)
+        self.inner.close()
+        self.on_update = None
+        self.loop.post(self.stop_asking)
 
     @abstractmethod
-    def _take_list(self, listed: EndpointSet) -> None:
+    def take_list(self, listed: EndpointSet) -> None:
         """Take a list of the inner resolver, which may arrive after `close`."""
 
     @abstractmethod
-    def _close(self) -> None:
+    def stop_asking(self) -> None:
         """End all questions to servers."""
 
-    def _publish(self, made: EndpointSet) -> None:
+    def publish(self, made: EndpointSet) -> None:
         """Pass a list on, unless it equals the last one."""
-        if made != self._passed and (on_update := self._on_update) is not None:
-            self._passed = made
+        if made != self.passed and (on_update := self.on_update) is not None:
+            self.passed = made
             on_update(made)

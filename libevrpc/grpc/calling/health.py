@@ -74,26 +74,28 @@ class HealthResolver(WrappingResolver):
 
     def error_state(self) -> RpcError | None:
         """See `Resolver`."""
-        passed = self._passed
+        passed = self.passed
         if passed is not None and passed.unusable:
             return RpcError(StatusCode.UNAVAILABLE, passed.unusable)
         return super().error_state()
 
-    def _close(self) -> None:
-        self._take_list(EndpointSet(()))
+    def stop_asking(self) -> None:
+        """See `WrappingResolver`."""
+        self.take_list(EndpointSet(()))
 
-    def _take_list(self, listed: EndpointSet) -> None:
-        self._listed = EndpointSet(()) if self._on_update is None else listed
-        wanted = {each.address: each for each in self._listed.endpoints}
+    def take_list(self, listed: EndpointSet) -> None:
+        """See `WrappingResolver`."""
+        self.listed = EndpointSet(()) if self.on_update is None else listed
+        wanted = {each.address: each for each in self.listed.endpoints}
         for address in self._watches.keys() - wanted.keys():
             self._watches.pop(address).close()
         for address in wanted.keys() - self._watches.keys():
-            channel = self._open_channel(wanted[address])
-            self._watches[address] = _Watch(self._check, channel, self._loop, self._pass_on)
+            channel = self.open_channel(wanted[address])
+            self._watches[address] = _Watch(self._check, channel, self.loop, self._pass_on)
         self._pass_on()
 
     def _pass_on(self) -> None:
-        listed = self._listed
+        listed = self.listed
         watches = self._watches
         healthy = tuple(each for each in listed.endpoints if watches[each.address].is_healthy)
         faults = [f"{address}: {each.fault}" for address, each in watches.items() if each.fault]
@@ -102,8 +104,8 @@ class HealthResolver(WrappingResolver):
             listed = replace(listed, endpoints=healthy, slots=None, vnodes=())
         if faults and len(faults) == len(watches):
             listed = replace(listed, unusable=f"no server is healthy; {faults[0]}")
-            self._inner.refresh()
-        self._publish(listed)
+            self.inner.refresh()
+        self.publish(listed)
 
 
 class _Watch:
