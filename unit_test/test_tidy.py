@@ -466,3 +466,14 @@ def lines_of_texts() -> Iterator[tuple[Path, int, str]]:
         if path.suffix in TEXT_SUFFIXES or path.name in TEXT_NAMES:
             lines = path.read_text(encoding="utf-8").splitlines()
             yield from ((path, number, line) for number, line in enumerate(lines, start=1))
+
+
+def test_no_further_file_reads_bytecode() -> None:
+    readers = {
+        named(path)
+        for path in sources(*SHIPPED)
+        for _, module, _ in imports_of(path)
+        if module in ("dis", "opcode")
+    }
+    allowed = {"libevrpc/server/guesses/check_points.py", "libevrpc/server/services/handlers.py"}
+    assert readers == allowed, "let the program declare what it means, or fail with a remedy"
