@@ -391,3 +391,19 @@ def test_no_substitute_is_pinged_for_calls_that_could_not_move(reason):
         rig.router.close("bye")
     channel.on_late(Mock())
     assert not rig.calls
+
+
+def test_a_cached_server_counts_as_listed_once_the_registry_confirms_it() -> None:
+    rig = Rig(cached=True)
+    assert not rig.router.is_listed(ONE)
+    rig.list(ONE)
+    assert rig.router.is_listed(ONE)
+
+
+def test_the_reason_to_fail_at_once_ends_with_its_list() -> None:
+    rig = Rig()
+    rig.router.update(EndpointSet((), unusable="no server is healthy"))
+    with pytest.raises(RpcError, match="no server is healthy"):
+        rig.router.pick(None, (), 0.0)
+    rig.list()
+    assert rig.router.pick(None, (), 0.0) is None

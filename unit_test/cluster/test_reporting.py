@@ -362,3 +362,30 @@ def test_a_denial_is_announced_after_an_outage_and_retried_ever_later() -> None:
         reports += 1
     assert [each.reason for each in announced] == ["c1:1: refused", "c1:1: denied"]
     assert reports < 40
+
+
+def centers_after(reporter: Reporter, *answers: ReportAnswer) -> list[str]:
+    """Give the next requests these answers; return the centers of these and of one more."""
+    centers = []
+    actions: list[ReportAction] = []
+    for answer in (*answers, None):
+        if not asked(actions):
+            actions = reporter.tick(now_s := reporter.next_deadline_s())
+        request = sent(actions)
+        centers.append(request.center)
+        if answer is not None:
+            actions = reporter.answered(request.number, answer, now_s)
+    return centers
+
+
+def test_an_owner_that_has_failed_is_not_avoided_once_it_answers() -> None:
+    reporter, _ = registered()
+    centers = centers_after(reporter, GONE, NotReady(), NotReady(), PLACES)
+    assert centers == ["c2:1", "c3:1", "c1:1", "c2:1", "c2:1"]
+
+
+def test_a_failed_round_forgets_the_failures_of_centers_that_have_left() -> None:
+    reporter, _ = registered()
+    named = Accepted(("new:1", "c1:1"))
+    centers = centers_after(reporter, named, GONE, PLACES, *[NotReady()] * 3, named)
+    assert (centers[1], centers[-1]) == ("new:1", "new:1")

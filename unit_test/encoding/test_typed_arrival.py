@@ -775,3 +775,19 @@ def test_calls_by_name_with_and_without_registered_classes(monkeypatch):
     assert objects.encode_arguments((Money(1),), {}, JSON) == b'[{"cents":1}]'
     monkeypatch.setattr(objects, "REGISTERED", {Span: None})
     assert objects.encode_arguments((1,), {}, JSON) == b"[1]"
+
+
+@pytest.mark.parametrize("alias", [None, "purchasePrice"])
+def test_a_serializer_passes_on_no_computed_field_of_a_subclass(alias):
+    class Offer(Part):  # Computed fields are written only if the declared class has one too.
+        @pydantic.computed_field
+        def price(self) -> int:
+            return 9
+
+    class Stocked(Offer):
+        @pydantic.computed_field(alias=alias)
+        def purchase_price(self) -> int:
+            return 7
+
+    model = one(Annotated[list[Offer], pydantic.PlainSerializer(lambda offers: offers[::-1])])
+    assert shown(model, model(x=[Stocked(weight=1)])) == {"x": [{"weight": 1, "price": 9}]}

@@ -228,3 +228,13 @@ def test_a_refused_certificate_has_its_number_also_if_the_loop_ends_the_connecti
     monkeypatch.setattr(Connection, "on_eof", lambda _: None)  # the reading thread comes too late
     served = rpc_serve(Who(), tls_cert_file=pem(), tls_ca_file=pem.ca)
     assert f"(1016): {served.address}: TLS: the server requires a certificate" in ask(served)
+
+
+def test_a_replaced_ca_file_decides_on_the_next_client(rpc_serve, pem, tmp_path):
+    CA.cert_pem.write_to_path(trusted := tmp_path / "trusted")
+    served = rpc_serve(Who(), tls_cert_file=pem(), tls_ca_file=trusted)
+    assert ask(served, tls_cert_file=pem("old")) == "old"
+    OTHER.cert_pem.write_to_path(tmp_path / "next")
+    (tmp_path / "next").replace(trusted)
+    assert ask(served, tls_cert_file=pem("new", OTHER)) == "new"
+    assert ask(served, tls_cert_file=tmp_path / "old") != "old"

@@ -114,3 +114,15 @@ def test_servers_that_take_no_calls_are_listed_with_their_states() -> None:
 def test_a_live_server_is_no_error() -> None:
     cache = cache_after(REFUSED, MapAnswer(published(ServerState.UP, ServerState.SUSPECT)))
     assert error_state_of("x.Y", cache, ()) is None
+
+
+def test_the_error_of_a_center_ends_with_its_next_good_answer() -> None:
+    assert cache_after(REFUSED, centers=1).errors == {"c1:1": REFUSED}
+    assert cache_after(REFUSED, MapAnswer(published()), centers=1).errors == {}
+
+
+def test_the_error_of_a_center_ends_when_it_leaves_the_list() -> None:
+    failed = MapAnswer(published(), ("old:1",)), REFUSED, REFUSED
+    assert "old:1" in cache_after(*failed, centers=1).errors
+    replaced = MapAnswer(published(), ("new:1",))
+    assert "old:1" not in cache_after(*failed, REFUSED, replaced, REFUSED, centers=1).errors

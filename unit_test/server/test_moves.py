@@ -401,3 +401,15 @@ def test_behind_a_port_mapping_all_calls_go_to_the_shared_port(processes, caplog
 def test_only_prpc_can_spread():
     with pytest.raises(ConfigError, match="only wire = prpc"):
         RpcClient("127.0.0.1:1", wire="grpc", spread_processes=True)
+
+
+def test_a_process_that_has_left_is_idle_again_only_once_its_successor_is_open():
+    table = ProcessTable(2)
+    other = copy.copy(table)
+    other.index = 1
+    other.publish_open(True)
+    other.publish_busy(1)
+    table.leave(1)
+    assert table.idle_others(0, 10.0) == []
+    other.publish_open(True)
+    assert table.idle_others(0, 10.0) == [1]

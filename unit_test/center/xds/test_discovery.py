@@ -518,3 +518,13 @@ def test_damaged_requests_cause_no_other_error(center, caplog):
             with pytest.raises(StreamEndedError, match="status 3"):
                 [stream.receive() for _ in range(2)]
     assert "Traceback" not in caplog.text
+
+
+def test_a_server_that_leaves_while_nobody_subscribes_is_not_marked(center):
+    stream = center.open()
+    stream.subscribe("a")
+    stream.subscribe("b")  # in place of the first name
+    center.publish(a=[THREE], b=[ONE])
+    assert next_list(stream, "b") == {"b": {ONE: 100}}
+    found = xds_pb2.ClusterLoadAssignment.FromString(stream.subscribe("a").resources[0].value)
+    assert [each.locality.sub_zone for each in found.endpoints] == [THREE]

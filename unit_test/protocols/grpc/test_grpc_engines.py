@@ -357,3 +357,13 @@ def test_a_notice_for_a_call_that_has_ended_is_ignored():
     client.take_events()
     client.receive(frame(AWAITING, 0, 1, b"shop.Stock.count"))
     assert (client.take_events(), client.is_broken) == ([], False)
+
+
+def test_the_health_is_no_longer_checked_for_a_watch_that_its_client_has_cancelled():
+    ends = server_ends()
+    ends.peer.call(EMPTY, {":path": builtin.WATCH})
+    [later] = ends.exchange()
+    ends.peer.reset_stream(1, ErrorCodes.CANCEL)
+    ends.exchange()
+    later.step()
+    assert ends.exchange() == []

@@ -297,3 +297,14 @@ def test_all_registries_are_asked_if_none_is_due(fake: FakeRegistry, registry: S
     fake.answer = None
     fake.servers = {"tcp@10.0.0.1:1": 1e12}
     assert [each.address for each in session.fetch()] == ["10.0.0.1:1"]
+
+
+def test_a_service_is_no_longer_named_after_its_last_server_has_left(registry: Start) -> None:
+    target = registry().target()
+    server, session = announcing(target), watching(target)
+    server.put(Announcement("127.0.0.7:9998", ("Bar",)))
+    session.fetch()
+    assert session.others() == {"Bar"}
+    server.remove()
+    session.fetch()
+    assert session.others() == set()

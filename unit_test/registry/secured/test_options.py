@@ -163,3 +163,21 @@ def test_each_failure_of_tls_is_logged_once_in_an_outage() -> None:
     assert len(logged) == LOGGED_MAX
     assert failures.must_log("refused", is_first=True)
     assert failures.must_log("TLS: expired", is_first=False)
+
+
+def test_a_replaced_ca_file_replaces_the_trusted_ca(issuer: Issuer, tmp_path: Path) -> None:
+    successor = Issuer(tmp_path)
+    expected = RegistryTls(tls_ca_file=str(successor.path)).context().get_ca_certs()
+    tls = RegistryTls(tls_ca_file=str(issuer.path))
+    assert tls.context().get_ca_certs() != expected
+    successor.path.replace(issuer.path)
+    assert tls.context().get_ca_certs() == expected
+
+
+def test_a_changed_certificate_is_read_although_its_key_stays(issuer: Issuer) -> None:
+    options = issuer.client()
+    tls = RegistryTls(**texts(options))
+    before = tls.context()
+    chain = options["tls_cert_file"]
+    chain.write_bytes(chain.read_bytes() + issuer.path.read_bytes())
+    assert tls.context() is not before
