@@ -15,8 +15,9 @@ from google.protobuf.message import DecodeError
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
+from libevrpc.client.wrapping_resolver import WrappingResolver
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import Errno, RpcError
+from libevrpc.errors import Errno
 from libevrpc.gen.internal_pb2 import ProcessesResponse
 from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.net.eventloop import EventLoop
@@ -59,13 +60,14 @@ class _Found(NamedTuple):
     confirmed: frozenset[Endpoint] = frozenset()
 
 
-class ProcessResolver:
-    """Passes on the list of another resolver, with processes in place of servers; see `Resolver`.
+class ProcessResolver(WrappingResolver):
+    """Passes on the list of another resolver, with processes in place of servers.
 
     Behind a port mapping, the port of a process may be closed, or belong to another program. So the
     processes are listed only once one of them has confirmed the id of its server, and never one
     that names another id or is silent. One whose port is closed is listed too: it may be
-    restarting, and is needed when the next one restarts. All state belongs to the background loop.
+    restarting, and is needed when the next one restarts. The first list waits briefly for the
+    answers, or keys would move.
 
     Args:
         open_channel: makes a channel of PRPC.
@@ -79,13 +81,8 @@ class ProcessResolver:
         open_channel: Callable[[Endpoint], Channel],
         dial_s: float,
     ) -> None:
-        self._inner = inner
-        self._loop = loop
-        self._open_channel = open_channel
+        super().__init__(inner, loop, open_channel)
         self._timeout_s = dial_s + _ANSWER_S
-        self._on_update: Callable[[EndpointSet], object] | None = None
-        self._listed = EndpointSet(())
-        self._passed: EndpointSet | None = None
         self._found: dict[Endpoint, _Found] = {}  # the servers that have answered or failed
         self._asking: set[Endpoint] = set()
         self._waits: dict[Endpoint, Timer] = {}  # see `_after_patience`
@@ -93,48 +90,35 @@ class ProcessResolver:
         self._timer: Timer | None = None
         self._again_s = _AGAIN_MIN_S
 
-    def start(self, on_update: Callable[[EndpointSet], object]) -> None:
-        """See `Resolver`. The first list waits briefly for the answers, or keys would move."""
-        self._on_update = on_update
-        self._inner.start(lambda listed: self._loop.post(partial(self._take_list, listed)))
-
-    def error_state(self) -> RpcError | None:
-        """See `Resolver`."""
-        return self._inner.error_state()
-
     def refresh(self) -> None:
         """See `Resolver`."""
-        self._inner.refresh()
-        self._loop.post(self._survey)
+        super().refresh()
+        self.loop.post(self._survey)
 
-    def close(self) -> None:
-        """See `Resolver`."""
-        self._inner.close()
-        self._on_update = None
-        self._loop.post(self._close)
-
-    def _close(self) -> None:
+    def stop_asking(self) -> None:
+        """See `WrappingResolver`."""
         for timer in filter(None, [self._timer, *self._waits.values()]):
-            self._loop.cancel(timer)
+            self.loop.cancel(timer)
         for channel in list(self._channels):
             channel.close("client is closed")
 
-    def _take_list(self, listed: EndpointSet) -> None:
-        self._listed = listed
+    def take_list(self, listed: EndpointSet) -> None:
+        """See `WrappingResolver`."""
+        self.listed = listed
         self._found = {each: self._found[each] for each in listed.endpoints if each in self._found}
         self._survey()
         self._pass_on()
 
     def _survey(self) -> None:
-        if self._on_update is None:
+        if self.on_update is None:
             return
-        for server in set(self._listed.endpoints) - self._asking:
+        for server in set(self.listed.endpoints) - self._asking:
             self._asking.add(server)
             self._after_patience(server, _Found)
             self._ask(server, partial(self._ask_processes, server))
         if self._timer is not None:
-            self._loop.cancel(self._timer)
-        self._timer = self._loop.call_at(monotonic_s() + self._again_s, self._survey)
+            self.loop.cancel(self._timer)
+        self._timer = self.loop.call_at(monotonic_s() + self._again_s, self._survey)
         self._again_s = min(2.0 * self._again_s, _AGAIN_MAX_S)
 
     def _after_patience(self, server: Endpoint, so_far: Callable[[], _Found]) -> None:
@@ -145,9 +129,9 @@ class ProcessResolver:
                 self._take(server, so_far())
 
         if (earlier := self._waits.pop(server, None)) is not None:
-            self._loop.cancel(earlier)
+            self.loop.cancel(earlier)
         if server not in self._found:
-            self._waits[server] = self._loop.call_at(monotonic_s() + _PATIENCE_S, list_it)
+            self._waits[server] = self.loop.call_at(monotonic_s() + _PATIENCE_S, list_it)
 
     def _ask_processes(self, server: Endpoint, answer: _Answer) -> None:
         """Ask the processes of a server that are not confirmed yet."""
@@ -178,7 +162,7 @@ class ProcessResolver:
             elif own is not _Failure.SILENT and (own.server_id, own.number) == expected:
                 confirmed.add(process)
             # Closing the client fails all open questions, which says nothing about the server.
-            is_open = self._on_update is not None
+            is_open = self.on_update is not None
             if is_open and not (asked or confirmed) and server_id != known.server_id:
                 log.warning(_UNREACHABLE, server, process)
             settle_if_done()
@@ -194,24 +178,23 @@ class ProcessResolver:
             self._ask(process, partial(take, process))
 
     def _take(self, server: Endpoint, found: _Found) -> None:
-        if self._found.get(server) != found and server in self._listed.endpoints:
+        if self._found.get(server) != found and server in self.listed.endpoints:
             self._found[server] = found
             self._pass_on()
 
     def _pass_on(self) -> None:
         endpoints: list[Endpoint] = []
-        for server in self._listed.endpoints:
-            if server not in self._found and self._passed is None:
+        for server in self.listed.endpoints:
+            if server not in self._found and self.passed is None:
                 return
             if server in self._found:
                 endpoints += self._found[server].processes or [server]
-        if self._listed.endpoints and not endpoints:  # All servers are new, and are being asked.
+        if self.listed.endpoints and not endpoints:  # All servers are new, and are being asked.
             return
-        made = replace(self._listed, endpoints=tuple({e.address: e for e in endpoints}.values()))
-        if made != self._passed and (on_update := self._on_update) is not None:
-            self._passed = made
+        made = replace(self.listed, endpoints=tuple({e.address: e for e in endpoints}.values()))
+        if made != self.passed:
             self._again_s = _AGAIN_MIN_S
-            on_update(made)
+        self.publish(made)
 
     def _ask(self, endpoint: Endpoint, on_answer: Callable[[_Answer], object]) -> None:
         """Ask for the processes on a connection of their own."""
@@ -221,9 +204,9 @@ class ProcessResolver:
             channel.close("the processes are known")
             on_answer(_answer_of(call))
 
-        if self._on_update is None:
+        if self.on_update is None:
             return
-        channel = self._open_channel(endpoint)
+        channel = self.open_channel(endpoint)
         self._channels.add(channel)
         connection = channel.connection()
         call = ClientCall(connection.next_id(), monotonic_s() + self._timeout_s, on_done)

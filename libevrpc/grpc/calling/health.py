@@ -18,6 +18,7 @@ from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.future import Completion
 from libevrpc.client.method import MethodSpec
+from libevrpc.client.wrapping_resolver import WrappingResolver
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.gen.health_pb2 import HealthCheckRequest, HealthCheckResponse
@@ -53,11 +54,11 @@ class HealthCheck:
     backoff: BackoffPolicy
 
 
-class HealthResolver:
-    """Passes on the list of another resolver without its unhealthy servers; see `Resolver`.
+class HealthResolver(WrappingResolver):
+    """Passes on the list of another resolver without its unhealthy servers.
 
     Each server is watched on a connection of its own, since the router closes those of servers that
-    leave the list. All state belongs to the background loop.
+    leave the list.
     """
 
     def __init__(
@@ -67,49 +68,34 @@ class HealthResolver:
         loop: EventLoop,
         open_channel: Callable[[Endpoint], Channel],
     ) -> None:
+        super().__init__(inner, loop, open_channel)
         self._check = check
-        self._inner = inner
-        self._loop = loop
-        self._open_channel = open_channel
-        self._on_update: Callable[[EndpointSet], object] | None = None
-        self._listed = EndpointSet(())
-        self._passed: EndpointSet | None = None
         self._watches: dict[str, _Watch] = {}  # by address
-
-    def start(self, on_update: Callable[[EndpointSet], object]) -> None:
-        """See `Resolver`."""
-        self._on_update = on_update
-        self._inner.start(lambda listed: self._loop.post(partial(self._take_list, listed)))
 
     def error_state(self) -> RpcError | None:
         """See `Resolver`."""
-        passed = self._passed
+        passed = self.passed
         if passed is not None and passed.unusable:
             return RpcError(StatusCode.UNAVAILABLE, passed.unusable)
-        return self._inner.error_state()
+        return super().error_state()
 
-    def refresh(self) -> None:
-        """See `Resolver`."""
-        self._inner.refresh()
+    def stop_asking(self) -> None:
+        """See `WrappingResolver`."""
+        self.take_list(EndpointSet(()))
 
-    def close(self) -> None:
-        """See `Resolver`."""
-        self._inner.close()
-        self._on_update = None
-        self._loop.post(partial(self._take_list, EndpointSet(())))
-
-    def _take_list(self, listed: EndpointSet) -> None:
-        self._listed = EndpointSet(()) if self._on_update is None else listed
-        wanted = {each.address: each for each in self._listed.endpoints}
+    def take_list(self, listed: EndpointSet) -> None:
+        """See `WrappingResolver`."""
+        self.listed = EndpointSet(()) if self.on_update is None else listed
+        wanted = {each.address: each for each in self.listed.endpoints}
         for address in self._watches.keys() - wanted.keys():
             self._watches.pop(address).close()
         for address in wanted.keys() - self._watches.keys():
-            channel = self._open_channel(wanted[address])
-            self._watches[address] = _Watch(self._check, channel, self._loop, self._pass_on)
+            channel = self.open_channel(wanted[address])
+            self._watches[address] = _Watch(self._check, channel, self.loop, self._pass_on)
         self._pass_on()
 
     def _pass_on(self) -> None:
-        listed = self._listed
+        listed = self.listed
         watches = self._watches
         healthy = tuple(each for each in listed.endpoints if watches[each.address].is_healthy)
         faults = [f"{address}: {each.fault}" for address, each in watches.items() if each.fault]
@@ -118,10 +104,8 @@ class HealthResolver:
             listed = replace(listed, endpoints=healthy, slots=None, vnodes=())
         if faults and len(faults) == len(watches):
             listed = replace(listed, unusable=f"no server is healthy; {faults[0]}")
-            self._inner.refresh()
-        if (on_update := self._on_update) is not None and listed != self._passed:
-            self._passed = listed
-            on_update(listed)
+            self.inner.refresh()
+        self.publish(listed)
 
 
 class _Watch:
