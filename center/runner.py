@@ -398,13 +398,13 @@ class Runner:
         if has_http:
             server.pages.remove(["/health"])
             server.pages.add("/health", self._health, public=True)
-            server.pages.probes["/health/ready"] = self._health
-        server.pages.withhold("docs")  # A center's methods are for libevrpc alone.
+            server.pages._probes_["/health/ready"] = self._health
+        server.pages._withhold_("docs")  # A center's methods are for libevrpc alone.
         if server.settings.monitor_pages:
             paths = "/", "/cluster", "/service", "/targets"
-            server.pages.monitors |= dict.fromkeys(paths, MonitorPage(self._page))
-            server.pages.menu.insert(0, "cluster")
-            server.pages.metrics.append(lambda: self._view().metrics())
+            server.pages._monitors_ |= dict.fromkeys(paths, MonitorPage(self._page))
+            server.pages._menu_.insert(0, "cluster")
+            server.pages._metrics_.append(lambda: self._view().metrics())
         return server
 
     def _view(self) -> ClusterView:
@@ -420,7 +420,7 @@ class Runner:
         return ClusterView(status, self._snapshot, self._polls.clients, self._overview, streams)
 
     def _page(self, request: HttpRequest) -> HttpReply:
-        return self._view().page(request, self._history, self._server.pages.menu)
+        return self._view().page(request, self._history, self._server.pages._menu_)
 
     def _health(self, request: HttpRequest) -> HttpReply:
         """Answer a health check: 200 while this center leads or follows, else 503."""

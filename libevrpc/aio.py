@@ -95,7 +95,7 @@ async def _drive(options: CallOptions, payload: Any) -> Any:
         driver.start()
         response, error = await ended
     except BaseException:
-        # See `Completion.is_orphaned`.
+        # See `Completion._is_orphaned_`.
         is_orphaned = process != background_loop.process or sys.is_finalizing()
         if not is_orphaned:
             driver.cancel()
@@ -172,7 +172,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
     async def send(self, request: Request) -> None:
         """Send a request, waiting if the server is behind; see `libevrpc.StreamCall.send`."""
         try:
-            await self.exchange.stream.send_async(self.exchange.encode(request))
+            await self._exchange_.stream.send_async(self._exchange_.encode(request))
         except RpcError:
             if self._task.done() and not self._task.cancelled():
                 self._task.result()  # such as the refusal of an interceptor
@@ -180,17 +180,17 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
 
     async def initial_metadata(self) -> Mapping[str, str]:
         """Wait for the handler's initial metadata; see `libevrpc.StreamCall.initial_metadata`."""
-        return await self.exchange.stream.initial_metadata_async()
+        return await self._exchange_.stream.initial_metadata_async()
 
     async def done_sending(self) -> None:
         """End the stream of requests. Responses continue to arrive."""
-        self.exchange.stream.half_close()
+        self._exchange_.stream.half_close()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Response:
-        exchange = self.exchange
+        exchange = self._exchange_
         try:
             if (data := await exchange.stream.receive_async()) is not None:
                 response: Response = exchange.decode(data)
@@ -218,22 +218,22 @@ class StubMethod(MethodBase[Request, Response]):
     async def __call__(self, request: Request, **options: Unpack[CallArguments]) -> Response:
         """Send the request and return the response. Cancelling the task cancels the call."""
         if options:
-            given = self.options(**options)
+            given = self._options_(**options)
         else:
-            given = self.client.call_options(self.spec, None, None, None, None)
+            given = self._client_._call_options_(self._spec_, None, None, None, None)
         response: Response = await _call(given, request)
         return response
 
     async def oneway(self, request: Request, **options: Unpack[CallArguments]) -> None:
         """Send the request; there is no reply."""
-        await _on_thread(send_oneway, self.options(**options, oneway=True), request)
+        await _on_thread(send_oneway, self._options_(**options, oneway=True), request)
 
     async def broadcast(
         self, request: Request, *, mode: Mode = "first_error", **options: Unpack[CallArguments]
     ) -> dict[str, Any]:
         """Call all servers at once."""
         found: dict[str, Any] = await _on_thread(
-            partial(broadcast, mode), self.options(**options), request
+            partial(broadcast, mode), self._options_(**options), request
         )
         return found
 
@@ -245,7 +245,7 @@ class ServerStreamingMethod(MethodBase[Request, Response]):
         self, request: Request, **options: Unpack[StreamArguments]
     ) -> StreamCall[Request, Response]:
         """Start the call and return an async iterator of its responses."""
-        return StreamCall(Exchange(self.options(**options), request))
+        return StreamCall(Exchange(self._options_(**options), request))
 
 
 class ClientStreamingMethod(MethodBase[Request, Response]):
@@ -257,7 +257,7 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
         **options: Unpack[StreamArguments],
     ) -> Response:
         """Send the requests, and return the response."""
-        exchange = Exchange(self.options(**options), None, requests)
+        exchange = Exchange(self._options_(**options), None, requests)
         response: Response = await _exchange(exchange, requests)
         return response
 
@@ -274,13 +274,13 @@ class BidiStreamingMethod(MethodBase[Request, Response]):
 
         A task sends `requests`. If you omit them, use `StreamCall.send`.
         """
-        return StreamCall(Exchange(self.options(**options), None, requests), requests)
+        return StreamCall(Exchange(self._options_(**options), None, requests), requests)
 
 
 class Stub(stubs.Stub):
     """Offers each method of a protobuf service as an attribute, for use in coroutines."""
 
-    METHOD_CLASSES: ClassVar[Mapping[Streams, type[MethodBase]]] = {
+    _method_classes_: ClassVar[Mapping[Streams, type[MethodBase]]] = {
         UNARY: StubMethod,
         RESPONSE_STREAM: ServerStreamingMethod,
         REQUEST_STREAM: ClientStreamingMethod,
@@ -411,12 +411,12 @@ class RpcClient(ClientBase):
     async def call(self, method: str, /, *arguments: Any, **keywords: Any) -> Any: ...
     async def call(self, method: str, /, *arguments: Any, **keywords: Any) -> Any:
         """Call a plain object's method; cancelling the task cancels the call."""
-        return await _call(*self.options_and_request(method, arguments, keywords))
+        return await _call(*self._options_and_request_(method, arguments, keywords))
 
     async def oneway(self, method: str, /, *arguments: Any, **keywords: Any) -> None:
         """Send a call of a plain object's method; there is no reply."""
         await _on_thread(
-            send_oneway, *self.options_and_request(method, arguments, keywords, oneway=True)
+            send_oneway, *self._options_and_request_(method, arguments, keywords, oneway=True)
         )
 
     async def broadcast(
@@ -425,21 +425,21 @@ class RpcClient(ClientBase):
         """Call a plain object's method on all servers at once."""
         refuse_key(keywords)
         found: dict[str, Any] = await _on_thread(
-            partial(broadcast, mode), *self.options_and_request(method, arguments, keywords)
+            partial(broadcast, mode), *self._options_and_request_(method, arguments, keywords)
         )
         return found
 
     def stream(self, method: str, /, *arguments: Any, **keywords: Any) -> StreamCall[None, Any]:
         """Call a plain object's generator and return an async iterator of its values."""
         return StreamCall(
-            Exchange(*self.options_and_request(method, arguments, keywords, streams=True))
+            Exchange(*self._options_and_request_(method, arguments, keywords, streams=True))
         )
 
     async def open_stream(
         self, method: str | MethodBase[Any, Any], /, *arguments: Any, **keywords: Any
     ) -> Stream:
         """Open a raw stream; see `libevrpc.RpcClient.open_stream`."""
-        options, request = self.options_and_request(method, arguments, keywords)
+        options, request = self._options_and_request_(method, arguments, keywords)
         with contextlib.ExitStack() as unless_open:
             unless_open.enter_context(stream := new_stream(options))
             stream.response = await run_async(
@@ -453,7 +453,7 @@ class RpcClient(ClientBase):
 
     async def close(self) -> None:
         """Close the connections; calls in flight fail. Repeated calls are harmless."""
-        await to_thread(self.close_routes)
+        await to_thread(self._close_routes_)
 
     async def __aenter__(self) -> Self:
         return self

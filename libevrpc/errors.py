@@ -197,14 +197,11 @@ class RpcError(EvrpcError):
     the deadline. It is empty if the called method has failed by itself.
     """
 
-    hop: Any = None
-    """The `Hop` of the call of this process that has failed with this error. Not for users."""
+    _hop_: Any = None
+    """The `Hop` of the call of this process that has failed with this error."""
 
-    grpc_code: StatusCode | None = None
-    """For the library's own errors: the status that gRPC prescribes, where that is not `code`.
-
-    Not for users.
-    """
+    _grpc_code_: StatusCode | None = None
+    """For the library's own errors: the status that gRPC prescribes, where that is not `code`."""
 
     def __init__(
         self,
@@ -238,12 +235,9 @@ class RpcError(EvrpcError):
         error.origin = origin[:ORIGIN_CHARS_MAX]
         return error
 
-    def over_grpc(self, code: StatusCode) -> Self:
-        """Set `grpc_code` by the table in gRPC's "statuscodes", and return the error.
-
-        Not for users.
-        """
-        self.grpc_code = code
+    def _over_grpc_(self, code: StatusCode) -> Self:
+        """Set `_grpc_code_` by the table in gRPC's "statuscodes", and return the error."""
+        self._grpc_code_ = code
         return self
 
     def __str__(self) -> str:

@@ -103,7 +103,7 @@ class Metrics:
             self._calls, self._in_flight, self._seconds = _families[own]
 
     def __call__(self, call: Call) -> Iterator[None]:
-        """Count and time one call. Not for users."""
+        """Count and time one call."""
         labels, began_s, code = (call.side, call.service, call.method), monotonic_s(), StatusCode.OK
         in_flight = self._in_flight.labels(*labels)
         in_flight.inc()
@@ -148,7 +148,7 @@ class Tracing:
         clear_in_new_threads(_leave_trace)
 
     def __call__(self, call: Call) -> Iterator[None]:
-        """Trace one call. Not for users."""
+        """Trace one call."""
         from opentelemetry import context, propagate, trace
 
         serves, code = call.side == "server", StatusCode.OK

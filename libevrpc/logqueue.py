@@ -244,11 +244,8 @@ class LogQueue(logging.Handler):
         except Exception:  # noqa: BLE001 - the count of lost lines is logged later
             self._count_lost(len(lines) - bool(unreported))
 
-    def after_fork(self) -> None:
-        """Start a thread in a forked child; lines that waited are written by the parent.
-
-        Not for users.
-        """
+    def _after_fork_(self) -> None:
+        """Start a thread in a forked child; lines that waited are written by the parent."""
         if not self._is_closed:
             self._start()
 
@@ -336,7 +333,7 @@ _queues: weakref.WeakSet[LogQueue] = weakref.WeakSet()
 
 def _start_in_child() -> None:
     for each in list(_queues):
-        each.after_fork()
+        each._after_fork_()
 
 
 system.after_fork(_start_in_child)

@@ -375,8 +375,8 @@ class MprpcController:
         if self._canceled:  # read after the write above: a `StartCancel` beside this is not missed
             self.StartCancel()
 
-    def set_call(self, future: CallFuture) -> None:
-        """Set the call that `StartCancel` cancels. Called by the channel. Not for users."""
+    def _set_call_(self, future: CallFuture) -> None:
+        """Set the call that `StartCancel` cancels. Called by the channel."""
         self._future = future
         if self._canceled:
             future.cancel()
@@ -438,7 +438,7 @@ class MprpcChannel:
             future = getattr(stub, method_descriptor.name).future(request)
         except EvrpcError as exc:
             return _failed(controller, exc, method_descriptor, rpc_controller is None, done)
-        controller.set_call(future)
+        controller._set_call_(future)
         if done is not None:
             future.add_done_callback(
                 lambda ended: done(_outcome(controller, ended, method_descriptor, raises=False))

@@ -100,7 +100,7 @@ class Served:
 
     def _disconnect(self) -> None:
         self.client.close()
-        self.async_client.close_routes()  # there may be no asyncio loop
+        self.async_client._close_routes_()  # there may be no asyncio loop
 
     def __enter__(self) -> Self:
         self.server.start()
@@ -173,11 +173,8 @@ class Faults:
         self._on_add()
         self._faults.append(_Fault(kind, method, times, value))
 
-    def take(self, kind: str, service: str, method: str) -> Any:
-        """Use up a fault of this kind for a request; return its value, or None if it has none.
-
-        Not for users.
-        """
+    def _take_(self, kind: str, service: str, method: str) -> Any:
+        """Use up a fault of this kind for a request; return its value, or None if it has none."""
         with self._lock:
             for each in self._faults:
                 if (
@@ -212,10 +209,10 @@ class _FaultInjector:
                     policy.update_shortcut(entry)
 
     def _refusal(self, entry: MethodEntry, close: Callable[[str], None]) -> RpcError | None:
-        if self.faults.take("drop", entry.service, entry.method):
+        if self.faults._take_("drop", entry.service, entry.method):
             close("dropped by the test")
             return RpcError.from_errno(Errno.FAILED_SOCKET, "dropped by the test")
-        code = self.faults.take("refuse", entry.service, entry.method)
+        code = self.faults._take_("refuse", entry.service, entry.method)
         if code is None:
             return None
         errno = STATUS_ERRNO_BASE + code if code is StatusCode.UNKNOWN else None  # else INTERNAL's
@@ -227,7 +224,7 @@ class _Delay:
 
     def __init__(self, call: Call, faults: Faults) -> None:
         self._call = call
-        self._seconds = faults.take("delay", call.service, call.method)
+        self._seconds = faults._take_("delay", call.service, call.method)
 
     def __enter__(self) -> None:
         if self._seconds:
@@ -283,7 +280,7 @@ class Controller(ServerController):
     def cancel(self) -> None:
         """Cancel the call, as its caller would, and run the callbacks of `add_callback`."""
         self._local.cancelled = True
-        self.run_cancel_hooks()
+        self._run_cancel_hooks_()
         self._local.run_end_hooks()
 
     def stop_server(self) -> None:

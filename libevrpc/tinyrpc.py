@@ -210,7 +210,7 @@ class Client(_BaseClient):
             RpcError: it cannot be reached.
         """
         client = self._open()
-        router, _ = client.route("", waits=True)
+        router, _ = client._route_("", waits=True)
         endpoint = client.endpoints()[0]
         _, channel = router.pick_only(endpoint, monotonic_s())
         connection = channel.connection()
@@ -268,7 +268,7 @@ class MultiServersDiscovery(Discovery):
         with self._lock:
             self._servers = listed
             for client in self._clients:
-                client.set_servers(endpoints)
+                client._set_servers_(endpoints)
 
     def Get(self, mode: int) -> str:
         """Return one server's address.
@@ -290,14 +290,14 @@ class MultiServersDiscovery(Discovery):
         """Return all addresses."""
         return list(self._servers)
 
-    def add_client(self, client: XClient) -> None:
-        """Pass the list to `client`, now and after each update. Not for users."""
+    def _add_client_(self, client: XClient) -> None:
+        """Pass the list to `client`, now and after each update."""
         with self._lock:
             self._clients.append(client)
-            client.set_servers(tuple(map(parse_endpoint, self._servers)))
+            client._set_servers_(tuple(map(parse_endpoint, self._servers)))
 
-    def remove_client(self, client: XClient) -> None:
-        """Pass no more updates to `client`. Not for users."""
+    def _remove_client_(self, client: XClient) -> None:
+        """Pass no more updates to `client`."""
         with self._lock:
             if client in self._clients:
                 self._clients.remove(client)
@@ -313,6 +313,7 @@ class TinyRegistryDiscovery(Discovery):
     """
 
     dialect = "tinyrpc"
+    """The protocol of the registry: `tinyrpc` or `geerpc`."""
 
     def __init__(self, url: str, timeout: float = 10.0) -> None:
         super().__init__(f"{url}?dialect={self.dialect}&every={timeout:g}")
@@ -356,7 +357,7 @@ class XClient(_BaseClient):
         settings = (option or Option()).settings()
         super().__init__(RpcClient(discovery.target, balancer=balancer, **settings))
         if self._listed is not None:
-            self._listed.add_client(self)
+            self._listed._add_client_(self)
 
     def Call(
         self, method: str, args: Any, reply: Any = None, *, timeout_s: float | None = None
@@ -393,12 +394,12 @@ class XClient(_BaseClient):
         """Close the connections; calls in flight fail. Repeated calls are harmless."""
         super().Close()
         if self._listed is not None:
-            self._listed.remove_client(self)
+            self._listed._remove_client_(self)
 
-    def set_servers(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Replace the servers to call. Called by the discovery. Not for users."""
+    def _set_servers_(self, endpoints: tuple[Endpoint, ...]) -> None:
+        """Replace the servers to call. Called by the discovery."""
         try:
-            router, _ = self._client.route("")
+            router, _ = self._client._route_("")
         except UsageError:
             if self._closed:  # `Close` is about to remove it from the discovery
                 return

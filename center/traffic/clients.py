@@ -67,7 +67,7 @@ class DefaultClient:
     ) -> None:
         balancer = balancer_named(_DEFAULTS.balancer, rng)
         balancer.eject_outliers()
-        balancer.prefer_tags = tags
+        balancer._prefer_tags_ = tags
         self._servers = servers
         self._router = Router(
             SERVICE,
@@ -107,19 +107,19 @@ class RoundRobinClient:
     def __init__(self, servers: Mapping[str, Server], tags: tuple[str, ...], rng: Random) -> None:
         self._servers = servers
         self._balancer = RoundRobinBalancer(rng)
-        self._balancer.prefer_tags = tags
+        self._balancer._prefer_tags_ = tags
         self._first_turn = rng.randrange(len(servers))  # or all clients would call in step
 
     def update(self, published: ClusterMap, endpoints: EndpointSet) -> None:
         """See `Client`."""
-        self._balancer.update(endpoints)
+        self._balancer._update_(endpoints)
         for _ in range(self._first_turn):
-            self._balancer.pick(0.0)
+            self._balancer._pick_(0.0)
         self._first_turn = 0
 
     def send(self, call: Call, key: bytes | None) -> Attempt:
         """See `Client`."""
-        endpoint = self._balancer.pick(call.at_s, key)
+        endpoint = self._balancer._pick_(call.at_s, key)
         assert endpoint is not None
         return self._servers[endpoint.address].submit(call, self)
 

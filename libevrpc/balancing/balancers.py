@@ -104,9 +104,9 @@ class LarsBalancer(Balancer):
     Only a failed connection sets an endpoint aside. While all are overloaded, any is called.
     """
 
-    aside_share_max = 0.0
-    counts_every_call = True
-    faults = (*Balancer.faults, *HANDLER_FAULTS)
+    _aside_share_max_ = 0.0
+    _counts_every_call_ = True
+    _faults_ = (*Balancer._faults_, *HANDLER_FAULTS)
 
     def __init__(
         self, rng: Randomness, *, policy: BreakerPolicy | None = None, probe_by_calls: bool = True
@@ -146,9 +146,11 @@ class LarsBalancer(Balancer):
         """Return the endpoints that are not overloaded."""
         return [state for state in states if not self._queues.is_overloaded(state.address)]
 
-    def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None) -> None:
+    def _finished_(
+        self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None
+    ) -> None:
         """Count the result in the queues, too."""
-        super().finished(endpoint, now_s, latency_s, ok)
+        super()._finished_(endpoint, now_s, latency_s, ok)
         if ok is not None:
             self._queues.report(endpoint.address, ok, now_s)
 

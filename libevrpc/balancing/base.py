@@ -6,7 +6,7 @@ sets failing endpoints aside; balancers differ in how they choose among the rest
 
 A balancer takes no lock: **its methods are called under the client's lock**.
 
-For each call the client calls ``pick``, ``started`` and ``finished``, and ``set_aside`` where the
+For each call the client calls `_pick_`, `_started_` and `_finished_`, and `_set_aside_` where the
 connection failed. With any balancer, a call with a key goes to the owner of the key's slot, or to
 one of its backups. Of the other calls, servers with a share get that share, and the balancer
 chooses among the other servers.
@@ -18,6 +18,7 @@ from bisect import bisect
 from collections.abc import Callable, Collection, Sequence
 from itertools import accumulate
 
+from libevrpc.aliases import also_named
 from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.breaker import NEVER_S, BreakerPolicy
 from libevrpc.balancing.endpoints import EndpointSet
@@ -40,7 +41,7 @@ endpoints fail alike, fewer servers would only be overloaded."""
 ASIDE_MARGIN = 0.5
 """An endpoint is also set aside if its share of failed calls exceeds a peer's by this much."""
 FAILING_SHARE = 0.9
-"""A peer fails nearly all calls if its `error_share` is higher, as it is after nine in a row."""
+"""A peer fails nearly all calls if its `_error_share_` is higher, as it is after nine in a row."""
 PEERS_MAX = 8
 """Most endpoints of each tier that a failing endpoint is compared with."""
 
@@ -48,6 +49,15 @@ HANDLER_FAULTS = (StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS)
 """Statuses that may be caused by the server or by the request."""
 
 
+@also_named(
+    "balancing_weight_of",
+    "finished_as_declined",
+    "note_last_call_ended",
+    "probe_by_calls",
+    "sound_substitutes_for",
+    "spread_keys_evenly",
+    "usable",
+)
 class Balancer:
     """Chooses a server for each call. Subclass it to write your own balancing policy.
 
@@ -66,22 +76,22 @@ class Balancer:
     """
 
     # The library configures a balancer through these attributes:
-    # prefer_tags: endpoints with these tags are chosen while one of them is usable. The first tag
-    #     decides, then the second, and so on. Set it before the first `update`.
-    # on_error: receives an exception from `refreshed`. If None, `update` raises the exception.
-    # counts_every_call: if False, the client skips the balancer while there is only one endpoint.
-    # faults: the statuses that count against the server; the others are about the call.
+    # _prefer_tags_: endpoints with these tags are chosen while one of them is usable. The first tag
+    #     decides, then the second, and so on. Set it before the first `_update_`.
+    # _on_error_: receives an exception from `refreshed`. If None, `_update_` raises the exception.
+    # _counts_every_call_: if False, the client skips the balancer while there is only one endpoint.
+    # _faults_: the statuses that count against the server; the others are about the call.
     # New private names start with two underscores, so that users' subclasses cannot replace them.
 
-    aside_share_max = ASIDE_SHARE_MAX
-    counts_every_call = False
-    faults: tuple[StatusCode, ...] = (
+    _aside_share_max_ = ASIDE_SHARE_MAX
+    _counts_every_call_ = False
+    _faults_: tuple[StatusCode, ...] = (
         StatusCode.UNAVAILABLE,
         StatusCode.DEADLINE_EXCEEDED,
         StatusCode.RESOURCE_EXHAUSTED,
     )
-    on_error: Callable[[Exception], object] | None = None
-    prefer_tags: tuple[str, ...] = ()
+    _on_error_: Callable[[Exception], object] | None = None
+    _prefer_tags_: tuple[str, ...] = ()
 
     def __init__(
         self,
@@ -92,7 +102,7 @@ class Balancer:
     ) -> None:
         self.rng = rng
         self.mean_s = 0.0
-        self.probe_by_calls = probe_by_calls
+        self._probe_by_calls_ = probe_by_calls
         self._policy = policy or BreakerPolicy()
         self._set = EndpointSet(())
         self._slots: SlotTable[Endpoint] | None = None
@@ -140,8 +150,8 @@ class Balancer:
 
     # -- for the client ---------------------------------------------------------------
 
-    def update(self, endpoints: EndpointSet) -> None:
-        """Replace the endpoints; the counters of addresses that stay are kept. Not for users.
+    def _update_(self, endpoints: EndpointSet) -> None:
+        """Replace the endpoints; the counters of addresses that stay are kept.
 
         Raises:
             UsageError: the slot table has an endpoint that the set lacks.
@@ -155,12 +165,12 @@ class Balancer:
         self._states = {}
         self.__listed_limits = sorted({endpoint.limit for endpoint in endpoints.endpoints} - {0})
         has_choice = len(endpoints.endpoints) > 1
-        client_counts_calls = has_choice or self.__listed_limits or self.counts_every_call
+        client_counts_calls = has_choice or self.__listed_limits or self._counts_every_call_
         for endpoint in endpoints.endpoints:
             state = known.get(endpoint.address) or EndpointState(endpoint, self._policy)
-            state.update(endpoint, self.balancing_weight_of(endpoint))
-            if self.prefer_tags:
-                state.tier = self._tier_of(endpoint)
+            state._update_(endpoint, self._balancing_weight_of_(endpoint))
+            if self._prefer_tags_:
+                state._tier_ = self._tier_of(endpoint)
             if not client_counts_calls:
                 state.in_flight = 0
             self._states[endpoint.address] = state
@@ -171,14 +181,14 @@ class Balancer:
         self._slots = slots
         self._refresh()
 
-    def pick(
+    def _pick_(
         self, now_s: float, key: bytes | None = None, excluded: Collection[Endpoint] = ()
     ) -> Endpoint | None:
-        """Return the endpoint for the next call. Not for users.
+        """Return the endpoint for the next call.
 
         In this order: an endpoint whose probe is due; the owner of the key's slot, then its
         backups; an endpoint drawn by its share; the result of `choose`; endpoints of weight 0; of
-        those set aside the one whose probe is due soonest. `prefer_tags` counts in all steps but
+        those set aside the one whose probe is due soonest. `_prefer_tags_` counts in all steps but
         the first and the last.
 
         Args:
@@ -201,10 +211,10 @@ class Balancer:
             pool = self.__best_pool(tried, failed)
             ready = pool.states if pool else ()
         if key is not None:
-            state = self._pick_by_key(key, now_s, tried, ready[0].tier if ready else None)
+            state = self._pick_by_key(key, now_s, tried, ready[0]._tier_ if ready else None)
             if state is not None:
                 return state.endpoint
-        elif now_s >= self._probe_due_s and self.probe_by_calls:
+        elif now_s >= self._probe_due_s and self._probe_by_calls_:
             probe = self._due_probe(now_s, self.__aside_candidates(tried))
             if probe is not None:
                 return probe.endpoint
@@ -244,35 +254,32 @@ class Balancer:
     def _check_outliers(
         self, outliers: Outliers[EndpointState], now_s: float, excluded: Collection[Endpoint]
     ) -> Endpoint | None:
-        """Return an outlier to probe, or else what `pick` does."""
+        """Return an outlier to probe, or else what `_pick_` does."""
         if outliers.check(now_s):
             self._refresh()
         while (state := outliers.probe(now_s)) is not None:
             if not state.full and state.endpoint not in excluded:
                 return state.endpoint
-        return self.pick(now_s, None, excluded)
+        return self._pick_(now_s, None, excluded)
 
-    def compare(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
-        """Count a call's latency, or FAILED, for the search for outliers. Not for users."""
+    def _compare_(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
+        """Count a call's latency, or FAILED, for the search for outliers."""
         state = self._states.get(endpoint.address)
         if state is None:
             return
         if latency_s == FAILED:
-            state.add_error(is_fault=True)
-            state.last_fault_s = now_s
+            state._add_error_(is_fault=True)
+            state._last_fault_s_ = now_s
         if self._outliers and self._outliers.add(state, latency_s, now_s):
-            state.forget_latency()
+            state._forget_latency_()
             self._refresh()
 
-    def spread_keys_evenly(self) -> None:
-        """Use `EvenOrder` where no center assigns slots. Call it before `update`. Not for users."""
+    def _spread_keys_evenly_(self) -> None:
+        """Use `EvenOrder` where no center assigns slots. Call it before `_update_`."""
         self.__even_keys = True
 
-    def limit_reached(self) -> str:
-        """Return an error text if every endpoint is at its limit, otherwise an empty one.
-
-        Not for users.
-        """
+    def _limit_reached_(self) -> str:
+        """Return an error text if every endpoint is at its limit, otherwise an empty one."""
         states = self._states
         if not states or self.__full_count < len(states):
             return ""
@@ -283,8 +290,8 @@ class Balancer:
             f"all {len(states)} servers have as many calls of this client as they allow ({allowed})"
         )
 
-    def started(self, endpoint: Endpoint, now_s: float) -> None:
-        """Count a call as in flight on `endpoint`. Not for users."""
+    def _started_(self, endpoint: Endpoint, now_s: float) -> None:
+        """Count a call as in flight on `endpoint`."""
         state = self._states.get(endpoint.address)
         if state is not None:
             state.in_flight += 1
@@ -292,17 +299,19 @@ class Balancer:
             if state.in_flight == state.limit:
                 self.__set_free(state, False)
 
-    def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None) -> None:
-        """Count a started call as ended. Not for users.
+    def _finished_(
+        self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None
+    ) -> None:
+        """Count a started call as ended.
 
         Args:
             endpoint: where it ran; one that has left the set is ignored.
             now_s: the present.
             latency_s: from start to end; 0: not measured (one-way, or the call waited for a
                 connection). Without an answer it counts only if it is above the endpoint's latency.
-            ok: the result for the breaker. False: a failed connection, or a status in `faults`.
-                True: a success, or see `finished_as_declined`. None: neither (cancelled, one-way,
-                not sent, a caller's mistake, or a failed handler, which only `compare` counts).
+            ok: the result for the breaker. False: a failed connection, or a status in `_faults_`.
+                True: a success, or see `_finished_as_declined_`. None: neither (cancelled, one-way,
+                not sent, a caller's mistake, or a failed handler, which only `_compare_` counts).
         """
         state = self._states.get(endpoint.address)
         if state is None:
@@ -312,34 +321,34 @@ class Balancer:
                 self.__set_free(state, True)
             state.in_flight -= 1
             if not state.in_flight:
-                self.note_last_call_ended(state)
+                self._note_last_call_ended_(state)
         if ok:
-            state.error_share *= 1.0 - ERROR_WEIGHT
+            state._error_share_ *= 1.0 - ERROR_WEIGHT
         if ok and latency_s > 0.0:
             mean_s = self.mean_s
             if mean_s:
                 self.mean_s = mean_s + (latency_s - mean_s) * MEAN_WEIGHT
             else:
                 self.mean_s = latency_s
-            state.add_latency(latency_s, now_s)
+            state._add_latency_(latency_s, now_s)
             if latency_s > mean_s:
-                state.slow_calls += 1
+                state._slow_calls_ += 1
             else:
-                state.slow_calls = 0
+                state._slow_calls_ = 0
         elif not ok:
-            state.add_wait(latency_s, now_s, self.mean_s)
+            state._add_wait_(latency_s, now_s, self.mean_s)
             if ok is None:
                 return
             state.failures += 1
-            state.failed_at_s = (*state.failed_at_s[1:], now_s)
+            state._failed_at_s_ = (*state._failed_at_s_[1:], now_s)
         may_open = ok or self._may_set_aside(state)
-        if state.breaker.result(ok, now_s, may_open):
+        if state._breaker_.result(ok, now_s, may_open):
             self._refresh()
-        elif not state.breaker.closed:
+        elif not state._breaker_.closed:
             self._plan_probe()
 
-    def finished_as_declined(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
-        """Count a started call as answered with an error that is no fault. Not for users.
+    def _finished_as_declined_(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
+        """Count a started call as answered with an error that is no fault.
 
         The answer shows that the server works. Its latency may show that the server is slow, but
         never that the server is fast.
@@ -347,132 +356,124 @@ class Balancer:
         state = self._states.get(endpoint.address)
         if state is None:
             return
-        state.add_wait(latency_s, now_s, self.mean_s)
-        self.compare(endpoint, now_s, max(latency_s, self.mean_s))
-        error_share = state.error_share
-        self.finished(endpoint, now_s, 0.0, True)
-        state.error_share = error_share  # The call counts as a success only for the breaker.
-        state.add_error(is_fault=False)
+        state._add_wait_(latency_s, now_s, self.mean_s)
+        self._compare_(endpoint, now_s, max(latency_s, self.mean_s))
+        error_share = state._error_share_
+        self._finished_(endpoint, now_s, 0.0, True)
+        state._error_share_ = error_share  # The call counts as a success only for the breaker.
+        state._add_error_(is_fault=False)
 
-    def set_aside(self, endpoint: Endpoint, now_s: float) -> None:
+    def _set_aside_(self, endpoint: Endpoint, now_s: float) -> None:
         """Stop using `endpoint` at once: its connection failed, or it is stopping (2003).
 
-        Not for users.
-
-        Called before `finished`, by each call of the broken connection.
+        Called before `_finished_`, by each call of the broken connection.
         """
         state = self._states.get(endpoint.address)
         if state is None:
             return
-        if state.breaker.trip(now_s):
+        if state._breaker_.trip(now_s):
             self._refresh()
         else:
             self._plan_probe()
 
-    def claim_probe(self, now_s: float) -> Endpoint | None:
-        """Return an endpoint that is due to be probed, or None. Its result goes to `probed`.
-
-        Not for users.
-        """
+    def _claim_probe_(self, now_s: float) -> Endpoint | None:
+        """Return an endpoint that is due to be probed, or None. Its result goes to `_probed_`."""
         if now_s < self._probe_due_s:
             return None
         probe = self._due_probe(now_s, self._aside)
         return None if probe is None else probe.endpoint
 
-    def probed(self, endpoint: Endpoint, now_s: float, ok: bool) -> None:
-        """Count the end of a ping; after a good one the endpoint is used again. Not for users.
+    def _probed_(self, endpoint: Endpoint, now_s: float, ok: bool) -> None:
+        """Count the end of a ping; after a good one the endpoint is used again.
 
         Where calls had failed, it is used on trial: see `Breaker`.
         """
         state = self._states.get(endpoint.address)
-        if state is None or state.breaker.closed:
+        if state is None or state._breaker_.closed:
             return
-        state.breaker.start_probe(now_s)
-        if state.breaker.pinged(ok, now_s):
+        state._breaker_.start_probe(now_s)
+        if state._breaker_.pinged(ok, now_s):
             self._refresh()
         else:
             self._plan_probe()
 
-    def sound_substitutes_for(self, leaving: Endpoint) -> list[Endpoint]:
-        """Return the endpoints that would get the calls of another, and seem able to run them.
-
-        Not for users.
-        """
+    def _sound_substitutes_for_(self, leaving: Endpoint) -> list[Endpoint]:
+        """Return the endpoints that would get the calls of another, and seem able to run them."""
         own = self._states.get(leaving.address)
-        own_share = own.error_share if own and own.last_error_is_fault else 0.0
+        own_share = own._error_share_ if own and own._last_error_is_fault_ else 0.0
         errors_max = own_share + ERROR_WEIGHT  # One recent fault reaches this share.
         others = (each for each in self._states.values() if each is not own)
-        usable = [each for each in others if each.breaker.closed and each.weight > 0.0]
+        usable = [each for each in others if each._breaker_.closed and each.weight > 0.0]
         best_tier = self._tiers(usable)[0]
         sound = []
         for state in best_tier:
-            is_ejected = state.results.probe_s < NEVER_S
-            has_more_faults = state.last_error_is_fault and state.error_share >= errors_max
-            if not (state.breaker.failing or is_ejected or has_more_faults):
+            is_ejected = state._results_.probe_s < NEVER_S
+            has_more_faults = state._last_error_is_fault_ and state._error_share_ >= errors_max
+            if not (state._breaker_.failing or is_ejected or has_more_faults):
                 sound.append(state.endpoint)
         return sound
 
-    def usable(self, address: str) -> Endpoint | None:
-        """Return the endpoint at an address, if it is sound and below its limit. Not for users."""
+    def _usable_(self, address: str) -> Endpoint | None:
+        """Return the endpoint at an address, if it is sound and below its limit."""
         state = self._states.get(address)
-        if state is None or state.full or not (state.breaker.closed and state.weight > 0.0):
+        if state is None or state.full or not (state._breaker_.closed and state.weight > 0.0):
             return None
-        return state.endpoint if state.results.probe_s == NEVER_S else None
+        return state.endpoint if state._results_.probe_s == NEVER_S else None
 
-    def all_fail(self) -> bool:
-        """Return whether the last call to every endpoint failed. Not for users."""
-        return all(state.breaker.failing for state in self._states.values())
+    def _all_fail_(self) -> bool:
+        """Return whether the last call to every endpoint failed."""
+        return all(state._breaker_.failing for state in self._states.values())
 
     @property
-    def next_probe_s(self) -> float:
-        """When the next probe is due; infinity if nothing is set aside. Not for users."""
+    def _next_probe_s_(self) -> float:
+        """When the next probe is due; infinity if nothing is set aside."""
         return self._probe_due_s
 
-    def states(self) -> list[EndpointState]:
-        """Return the states of the endpoints, in the registry's order. Not for users."""
+    def _states_(self) -> list[EndpointState]:
+        """Return the states of the endpoints, in the registry's order."""
         return list(self._states.values())
 
     # -- for the built-in balancers ---------------------------------------------------
 
-    def balancing_weight_of(self, endpoint: Endpoint) -> float:
-        """Return the weight to balance by: above 0 if the endpoint's own is. Not for users."""
+    def _balancing_weight_of_(self, endpoint: Endpoint) -> float:
+        """Return the weight to balance by: above 0 if the endpoint's own is."""
         return endpoint.weight
 
-    def note_last_call_ended(self, state: EndpointState) -> None:
-        """Note that the last call in flight on an endpoint has ended. Not for users."""
+    def _note_last_call_ended_(self, state: EndpointState) -> None:
+        """Note that the last call in flight on an endpoint has ended."""
 
     # -- inside -----------------------------------------------------------------------
 
     def _may_set_aside(self, state: EndpointState) -> bool:
         """Return whether the calls of an endpoint that fails would fare better elsewhere."""
-        if len(self._aside) >= len(self._states) * self.aside_share_max:
+        if len(self._aside) >= len(self._states) * self._aside_share_max_:
             return False
         # The error rate of a peer that has not failed since this instant is stale; see STALE_S.
-        since_s = min(state.failed_at_s[0], state.failed_at_s[-1] - STALE_S)
+        since_s = min(state._failed_at_s_[0], state._failed_at_s_[-1] - STALE_S)
         rates = (_error_rate_of(each, since_s) for each in self.__peers if each is not state)
         best = min(rates, default=0.0)
-        return state.breaker.error_rate >= min(ASIDE_FACTOR * best, best + ASIDE_MARGIN)
+        return state._breaker_.error_rate >= min(ASIDE_FACTOR * best, best + ASIDE_MARGIN)
 
     def _tier_of(self, endpoint: Endpoint) -> int:
         """Return a bit for each preferred tag that the endpoint lacks, the first tag's highest."""
         tier = 0
-        for tag in self.prefer_tags:
+        for tag in self._prefer_tags_:
             tier = 2 * tier + (tag not in endpoint.tags)
         return tier
 
     def _tiers(self, states: list[EndpointState]) -> list[list[EndpointState]]:
         """Return the states by tier, the best first; at least one list, which may be empty."""
-        if not self.prefer_tags:
+        if not self._prefer_tags_:
             return [states]
-        tiers = sorted({state.tier for state in states})
-        return [[state for state in states if state.tier == tier] for tier in tiers] or [[]]
+        tiers = sorted({state._tier_ for state in states})
+        return [[state for state in states if state._tier_ == tier] for tier in tiers] or [[]]
 
     def _refresh(self) -> None:
         """Sort the endpoints into their groups again, and pass the ready ones to `refreshed`."""
         states = self._states.values()
-        usable = [state for state in states if state.breaker.closed and state.weight > 0.0]
+        usable = [state for state in states if state._breaker_.closed and state.weight > 0.0]
         self._compared, *self._later = self._tiers(usable)
-        not_ejected = [each for each in self._compared if each.results.probe_s == NEVER_S]
+        not_ejected = [each for each in self._compared if each._results_.probe_s == NEVER_S]
         self._ready = not_ejected or self._compared
         if self._outliers is not None:
             self._outliers.update(self._compared)
@@ -485,14 +486,14 @@ class Balancer:
         self.__tier_pools = []
         self.__spare_pools = []
         self.__key_orders = {}
-        self._aside = [state for state in states if not state.breaker.closed]
+        self._aside = [state for state in states if not state._breaker_.closed]
         self._plan_probe()
         try:
             self.refreshed(self._ready, self._set)
         except Exception as exc:
-            if self.on_error is None:
+            if self._on_error_ is None:
                 raise
-            self.on_error(exc)
+            self._on_error_(exc)
 
     def _separate_shares(self) -> None:
         """Take the endpoints with a share out of `_ready`, which leaves them first for retries.
@@ -514,18 +515,18 @@ class Balancer:
     def _plan_probe(self) -> None:
         """Set the time of the next probe."""
         self._probe_due_s = min(
-            (state.breaker.probe_due_s for state in self._aside), default=NEVER_S
+            (state._breaker_.probe_due_s for state in self._aside), default=NEVER_S
         )
 
     def _due_probe(self, now_s: float, aside: list[EndpointState]) -> EndpointState | None:
         """Start the probe of an endpoint that is due, and return the endpoint."""
         for state in aside:
-            if state.breaker.probe_due_s <= now_s:
+            if state._breaker_.probe_due_s <= now_s:
                 return self._probe(state, now_s)
         return None
 
     def _probe(self, state: EndpointState, now_s: float) -> EndpointState:
-        state.breaker.start_probe(now_s)
+        state._breaker_.start_probe(now_s)
         self._plan_probe()
         return state
 
@@ -542,8 +543,8 @@ class Balancer:
         self.__full_count += -1 if free else 1
         for pool in self.__tier_pools + self.__spare_pools:
             pool.set_free(state, free)
-        order = self.__key_orders.get(state.tier)
-        if order is not None and _takes_keys(state, state.tier):
+        order = self.__key_orders.get(state._tier_)
+        if order is not None and _takes_keys(state, state._tier_):
             order.mark(state.endpoint, free)
 
     def __best_pool(
@@ -558,8 +559,8 @@ class Balancer:
             self.__tier_pools = [Pool(tier) for tier in (self._ready, *self._later)]
         pools = self.__tier_pools
         if self._later and len(failed) > 1:
-            tiers = {state.tier for state in self.__states_of(failed)}
-            pools = sorted(pools, key=lambda pool: pool.states[0].tier in tiers)
+            tiers = {state._tier_ for state in self.__states_of(failed)}
+            pools = sorted(pools, key=lambda pool: pool.states[0]._tier_ in tiers)
         for pool in pools:
             if pool.has_candidate(tried):
                 return pool
@@ -572,7 +573,7 @@ class Balancer:
 
         An endpoint whose probe is due counts too. `tier` is None if no tier has a usable endpoint.
         """
-        may_probe = self.probe_by_calls and now_s >= self._probe_due_s
+        may_probe = self._probe_by_calls_ and now_s >= self._probe_due_s
         if tier is None and not may_probe:
             return None
         slots = self._slots
@@ -591,7 +592,7 @@ class Balancer:
                 continue
             if _takes_keys(state, tier):
                 return state
-            if may_probe and state.breaker.probe_due_s <= now_s:
+            if may_probe and state._breaker_.probe_due_s <= now_s:
                 return self._probe(state, now_s)
         return None
 
@@ -621,7 +622,7 @@ class Balancer:
         aside = self.__aside_candidates(tried)
         if not aside:
             return None
-        soonest = min(aside, key=lambda state: state.breaker.probe_due_s)
+        soonest = min(aside, key=lambda state: state._breaker_.probe_due_s)
         return self._probe(soonest, now_s).endpoint
 
 
@@ -629,12 +630,12 @@ def _error_rate_of(peer: EndpointState, since_s: float) -> float:
     """Return the share of its calls that a peer fails; 0 if it has not failed since `since_s`."""
     # The breaker does not count errors of handlers, but a peer whose handlers always fail cannot
     # relieve an overloaded endpoint. If it is ejected, it fails only once in PAUSE_MAX_S.
-    still_fails = peer.last_error_is_fault and peer.last_fault_s >= since_s - PAUSE_MAX_S
-    if still_fails and peer.error_share > FAILING_SHARE:
-        return peer.error_share
-    return peer.breaker.error_rate if peer.failed_at_s[-1] >= since_s else 0.0
+    still_fails = peer._last_error_is_fault_ and peer._last_fault_s_ >= since_s - PAUSE_MAX_S
+    if still_fails and peer._error_share_ > FAILING_SHARE:
+        return peer._error_share_
+    return peer._breaker_.error_rate if peer._failed_at_s_[-1] >= since_s else 0.0
 
 
 def _takes_keys(state: EndpointState, tier: int | None) -> bool:
     """Return whether an endpoint is of `tier`, and gets calls with keys while it is not full."""
-    return state.tier == tier and state.breaker.closed and state.weight > 0.0
+    return state._tier_ == tier and state._breaker_.closed and state.weight > 0.0

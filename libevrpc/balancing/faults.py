@@ -45,7 +45,7 @@ _MISTAKE = re.compile("|".join(_MISTAKES))
 
 def is_fault(error: RpcError) -> bool:
     """Return True if an error counts against the server, unlike a mistake of the caller."""
-    # A full connection concerns one client, whose breaker counts it: see `Balancer.faults`.
+    # A full connection concerns one client, whose breaker counts it: see `Balancer._faults_`.
     # A handler that passes on this refusal fails with another number, and that is a fault.
     if error.errno == Errno.LIMIT and _CONNECTION_LIMIT.match(str(error.text)):
         return False

@@ -67,7 +67,7 @@ class Results:
 
 
 class _HasResults(Protocol):
-    results: Results
+    _results_: Results
 
 
 _Server = TypeVar("_Server", bound=_HasResults)
@@ -96,14 +96,14 @@ class Outliers(Generic[_Server]):
     def update(self, servers: Sequence[_Server]) -> None:
         """Replace the servers to compare, the ejected ones included."""
         self._servers = set(servers)
-        self._ejected = [each for each in servers if each.results.probe_s < inf]
+        self._ejected = [each for each in servers if each._results_.probe_s < inf]
         self._suspects = {
             each: latest for each, latest in self._suspects.items() if each in self._servers
         }
 
     def add(self, server: _Server, latency_s: float, now_s: float) -> bool:
         """Count a call; return True if it brings an ejected server back."""
-        results = server.results
+        results = server._results_
         if results.probe_s < inf:
             return self._add_probe(results, latency_s, now_s)
         if results.latest is None:
@@ -145,7 +145,7 @@ class Outliers(Generic[_Server]):
         suspects = self._suspects
         self._suspects = {}
         for server, earlier in suspects.items():
-            latest = tuple(server.results.latest or ())
+            latest = tuple(server._results_.latest or ())
             if len(latest) < RESULTS_MIN:
                 continue
             fails = self._fails(latest)
@@ -156,9 +156,9 @@ class Outliers(Generic[_Server]):
             is_confirmed = bool(earlier) and (fails or latest != earlier)
             if is_confirmed and ejections < ejections_max:
                 ejections += 1
-                server.results = Results()
-                server.results.probe_s = now_s + PAUSE_MIN_S
-                server.results.probed_at_call = self._calls
+                server._results_ = Results()
+                server._results_.probe_s = now_s + PAUSE_MIN_S
+                server._results_.probed_at_call = self._calls
             else:
                 self._suspects[server] = latest
         return ejections > 0
@@ -168,7 +168,7 @@ class Outliers(Generic[_Server]):
         sample = self._servers
         if len(sample) > SAMPLE_MAX:
             sample = sample.intersection(self._recent)
-        all_latest = (each.results.latest for each in sample)
+        all_latest = (each._results_.latest for each in sample)
         judged = [each for each in all_latest if each and len(each) >= RESULTS_MIN]
         if not judged:
             return 0
@@ -194,7 +194,7 @@ class Outliers(Generic[_Server]):
         """Return an ejected server that is to get the next call."""
         self.due_s = self._check_s
         for server in self._ejected:
-            results = server.results
+            results = server._results_
             self.due_s = min(self.due_s, results.probe_s)
             if results.probe_s > now_s:
                 continue

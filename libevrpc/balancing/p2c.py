@@ -62,8 +62,8 @@ class P2cBalancer(Balancer):
         first = int(self.rng.random() * len(drawn_from))
         self.__idle = OrderedDict.fromkeys([*drawn_from[first:], *drawn_from[:first]])
 
-    def note_last_call_ended(self, state: EndpointState) -> None:
-        """Remember the endpoint as idle. Not for users."""
+    def _note_last_call_ended_(self, state: EndpointState) -> None:
+        """Remember the endpoint as idle."""
         if state in self.__places:
             self.__idle[state] = None
 
@@ -130,7 +130,7 @@ class P2cBalancer(Balancer):
 
     def better(self, one: EndpointState, two: EndpointState, now_s: float) -> EndpointState:
         """Return `two` if it will probably answer sooner, and otherwise `one`."""
-        if two.error_share > one.error_share + ERROR_TOLERANCE:
+        if two._error_share_ > one._error_share_ + ERROR_TOLERANCE:
             return one
         one_weight = one.weight or 1.0
         two_weight = two.weight or 1.0
@@ -153,7 +153,7 @@ def _is_slower(one: EndpointState, one_s: float, other: EndpointState, other_s: 
     """Return whether the latency of one endpoint is clearly above that of another."""
     if one_s <= LATENCY_TOLERANCE * other_s + LATENCY_SLACK_S:
         return False
-    return one.in_flight > 0 or not other.in_flight or one.slow_calls >= SLOW_CALLS
+    return one.in_flight > 0 or not other.in_flight or one._slow_calls_ >= SLOW_CALLS
 
 
 class VnodeBalancer(P2cBalancer):
@@ -169,8 +169,8 @@ class VnodeBalancer(P2cBalancer):
     map to map; for c = 1 they grow as soon as the servers are more than half busy.
     """
 
-    def balancing_weight_of(self, endpoint: Endpoint) -> float:
-        """Return the weight, reduced by the server's load. Not for users."""
+    def _balancing_weight_of_(self, endpoint: Endpoint) -> float:
+        """Return the weight, reduced by the server's load."""
         return endpoint.weight * (1.0 - LOAD_DISCOUNT * endpoint.load)
 
     def drawn_from(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import exp
 
+from libevrpc.aliases import also_named
 from libevrpc.balancing.breaker import NEVER_S, Breaker, BreakerPolicy
 from libevrpc.balancing.outliers import Results
 from libevrpc.balancing.tags import share_of
@@ -21,6 +22,7 @@ with few calls."""
 _NO_FAILURES = (-NEVER_S,) * STALE_FAILURES
 
 
+@also_named("add_error", "error_share", "failed_at_s", "last_error_is_fault", "slow_calls")
 class EndpointState:
     """Holds what a client has measured about one endpoint.
 
@@ -40,32 +42,33 @@ class EndpointState:
         failures (int): how many of those calls failed.
     """
 
-    # `tier` has a bit for each of `Balancer.prefer_tags` that the endpoint lacks; lower is better.
-    # `breaker` is closed while calls may go to the endpoint.
-    # `error_share` is the smoothed share of its calls that ended in an error of any kind.
-    # `last_error_is_fault` is whether the latest of those errors counts against the server.
-    # `last_fault_s` is when the latest fault ended, also one that the breaker does not count.
-    # `failed_at_s` has the times of its last STALE_FAILURES failures, the newest last.
-    # `slow_calls` counts its latest calls in a row that took longer than the mean of all endpoints.
+    # `_tier_` has a bit for each of `Balancer._prefer_tags_` that the endpoint lacks.
+    #     A lower tier is better.
+    # `_breaker_` is closed while calls may go to the endpoint.
+    # `_error_share_` is the smoothed share of its calls that ended in an error of any kind.
+    # `_last_error_is_fault_` is whether the latest of those errors counts against the server.
+    # `_last_fault_s_` is when the latest fault ended, also one that the breaker does not count.
+    # `_failed_at_s_` has the times of its last STALE_FAILURES failures, the newest last.
+    # `_slow_calls_` counts its latest calls in a row that were slower than the mean of all.
 
     __slots__ = (
+        "_breaker_",
+        "_error_share_",
+        "_failed_at_s_",
+        "_last_error_is_fault_",
+        "_last_fault_s_",
         "_measured_s",
+        "_results_",
+        "_slow_calls_",
+        "_tier_",
         "address",
-        "breaker",
         "calls",
         "endpoint",
-        "error_share",
-        "failed_at_s",
         "failures",
         "in_flight",
-        "last_error_is_fault",
-        "last_fault_s",
         "limit",
         "peak_s",
-        "results",
         "share",
-        "slow_calls",
-        "tier",
         "weight",
     )
 
@@ -74,23 +77,23 @@ class EndpointState:
         self.address = endpoint.address
         self.weight = endpoint.weight
         self.limit = endpoint.limit
-        self.tier = 0
+        self._tier_ = 0
         self.share = 0.0
         self.in_flight = 0
         self.calls = 0
         self.failures = 0
-        self.failed_at_s = _NO_FAILURES
-        self.error_share = 0.0
-        self.last_error_is_fault = False
-        self.last_fault_s = -NEVER_S
-        self.slow_calls = 0
-        self.breaker = Breaker(policy)
-        self.results = Results()
+        self._failed_at_s_ = _NO_FAILURES
+        self._error_share_ = 0.0
+        self._last_error_is_fault_ = False
+        self._last_fault_s_ = -NEVER_S
+        self._slow_calls_ = 0
+        self._breaker_ = Breaker(policy)
+        self._results_ = Results()
         self.peak_s = 0.0
         self._measured_s = -NEVER_S
 
-    def update(self, endpoint: Endpoint, weight: float) -> None:
-        """Set endpoint and weight; the counters stay. Not for users."""
+    def _update_(self, endpoint: Endpoint, weight: float) -> None:
+        """Set endpoint and weight; the counters stay."""
         self.endpoint = endpoint
         self.weight = weight
         self.limit = endpoint.limit
@@ -109,11 +112,8 @@ class EndpointState:
         """
         return mean_s + (self.peak_s - mean_s) * exp((self._measured_s - now_s) / LATENCY_TAU_S)
 
-    def add_latency(self, latency_s: float, now_s: float) -> None:
-        """Add the latency of a reply: a higher one counts at once, a lower one gradually.
-
-        Not for users.
-        """
+    def _add_latency_(self, latency_s: float, now_s: float) -> None:
+        """Add the latency of a reply: a higher one counts at once, a lower one gradually."""
         if latency_s >= self.peak_s:
             self.peak_s = latency_s
         else:
@@ -121,21 +121,18 @@ class EndpointState:
             self.peak_s = latency_s + (self.peak_s - latency_s) * keep
         self._measured_s = now_s
 
-    def add_error(self, *, is_fault: bool) -> None:
-        """Count a call that has ended in an error. Not for users."""
-        self.error_share += (1.0 - self.error_share) * ERROR_WEIGHT
-        self.last_error_is_fault = is_fault
+    def _add_error_(self, *, is_fault: bool) -> None:
+        """Count a call that has ended in an error."""
+        self._error_share_ += (1.0 - self._error_share_) * ERROR_WEIGHT
+        self._last_error_is_fault_ = is_fault
 
-    def forget_latency(self) -> None:
-        """Let the endpoint's latency count as average again. Not for users."""
+    def _forget_latency_(self) -> None:
+        """Let the endpoint's latency count as average again."""
         self.peak_s = 0.0
         self._measured_s = -NEVER_S
 
-    def add_wait(self, latency_s: float, now_s: float, mean_s: float) -> None:
-        """Add the time that a call waited in vain: the latency is at least as high.
-
-        Not for users.
-        """
+    def _add_wait_(self, latency_s: float, now_s: float, mean_s: float) -> None:
+        """Add the time that a call waited in vain: the latency is at least as high."""
         if latency_s > self.latency_s(now_s, mean_s):
             self.peak_s = latency_s
             self._measured_s = now_s

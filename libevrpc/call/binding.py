@@ -45,7 +45,7 @@ _Result = TypeVar("_Result")
 class StreamOwner(Protocol):
     """Takes the events of one stream."""
 
-    def on_event(self, event: StreamEvent) -> None:
+    def _on_event_(self, event: StreamEvent) -> None:
         """Take an event. Any thread."""
 
 
@@ -111,7 +111,7 @@ class Binding(Generic[AnyEngine]):
         if isinstance(event, StreamEvent):
             owner: StreamOwner | None = self.streams.get(event.stream_id)
             if owner is not None:
-                owner.on_event(event)
+                owner._on_event_(event)
         elif type(event) is not Later:
             return False
         elif event.delay_s:

@@ -23,6 +23,7 @@ from functools import partial
 from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
 from typing import Any, Literal, TypeVar, cast
 
+from libevrpc.aliases import also_named
 from libevrpc.errors import UsageError
 from libevrpc.native import accelerated
 
@@ -36,6 +37,7 @@ _DONE = object()
 _GENERATORS = GeneratorType, AsyncGeneratorType
 
 
+@also_named("entered", "holder", "repeats_left", "stored_response")
 class Call:
     """Describes one call to its interceptors.
 
@@ -58,19 +60,19 @@ class Call:
     """
 
     __slots__ = (
+        "_entered_",
+        "_holder_",
+        "_repeats_left_",
+        "_stored_response_",
         "answered",
         "deadline_s",
-        "entered",
-        "holder",
         "metadata",
         "method",
         "on_request",
         "on_response",
-        "repeats_left",
         "request",
         "service",
         "side",
-        "stored_response",
         "streams_requests",
         "streams_responses",
     )
@@ -98,28 +100,28 @@ class Call:
         self.on_request: list[Callable[[Any], object]] = []
         self.on_response: list[Callable[[Any], object]] = []
         # The rest is for `Chain`, C and the server's subclass, not for interceptors.
-        self.holder = holder  # has the controller, or makes it: most interceptors need none
-        self.stored_response: Any = None
-        self.entered: list[Any] = []  # what each interceptor has returned, while it is entered
-        self.repeats_left = REPEATS_MAX if repeatable else 0
+        self._holder_ = holder  # has the controller, or makes it: most interceptors need none
+        self._stored_response_: Any = None
+        self._entered_: list[Any] = []  # what each interceptor has returned, while it is entered
+        self._repeats_left_ = REPEATS_MAX if repeatable else 0
 
     @property
     def controller(self) -> Any:
         """The `ClientController` or `ServerController`."""
-        return self.holder.controller or self.holder.new_controller()
+        return self._holder_.controller or self._holder_.new_controller()
 
     @controller.setter
     def controller(self, value: Any) -> None:
-        self.holder.controller = value
+        self._holder_.controller = value
 
     @property
     def response(self) -> Any:
         """The result, or None for a stream. Setting it before the `yield` skips the call."""
-        return self.stored_response
+        return self._stored_response_
 
     @response.setter
     def response(self, value: Any) -> None:
-        self.stored_response = value
+        self._stored_response_ = value
         self.answered = True
 
 
@@ -209,7 +211,7 @@ class Chain:
     @accelerated
     def enter(self, call: Call) -> bool:
         """Run each interceptor that is not entered up to its `yield`; False: one has answered."""
-        entered = call.entered
+        entered = call._entered_
         remaining = self.interceptors
         if entered:  # an interceptor repeats the call
             remaining = remaining[len(entered) :]
@@ -234,7 +236,7 @@ class Chain:
         Raises:
             BaseException: `error`, or what the interceptors have made of it.
         """
-        entered = call.entered
+        entered = call._entered_
         while entered:
             made = entered[-1]
             if check is not None and error is None:
@@ -261,7 +263,7 @@ class Chain:
 
     async def enter_async(self, call: Call) -> bool:
         """See `enter`."""
-        entered = call.entered
+        entered = call._entered_
         for interceptor in self.interceptors[len(entered) :]:
             if call.answered:
                 break
@@ -289,7 +291,7 @@ class Chain:
         self, call: Call, error: BaseException | None, check: _Check = None
     ) -> bool:
         """See `leave`."""
-        entered = call.entered
+        entered = call._entered_
         while entered:
             made = entered[-1]
             if check is not None and error is None:
@@ -303,7 +305,7 @@ class Chain:
                 else:
                     yields_again = _leave(made, error)
                 if yields_again:
-                    if type(made) is AsyncGeneratorType and not call.repeats_left:
+                    if type(made) is AsyncGeneratorType and not call._repeats_left_:
                         await made.aclose()  # `repeat` can close only a plain generator
                     return repeat(call, error)
                 error = None
@@ -393,8 +395,8 @@ def _details(error: BaseException | None) -> tuple[Any, ...]:
 
 def repeat(call: Call, error: BaseException | None) -> bool:
     """Prepare to repeat a call. If that is not possible, the `error` of its last try stands."""
-    if not call.repeats_left:
-        if type(generator := call.entered[-1]) is GeneratorType:
+    if not call._repeats_left_:
+        if type(generator := call._entered_[-1]) is GeneratorType:
             generator.close()
         if error is not None and call.side == "client":
             raise error
@@ -402,7 +404,7 @@ def repeat(call: Call, error: BaseException | None) -> bool:
             f"an interceptor of {call.service}.{call.method} has yielded again: only the unary"
             f" calls of a client can be repeated, up to {REPEATS_MAX} times"
         )
-    call.repeats_left -= 1
-    call.stored_response = None
+    call._repeats_left_ -= 1
+    call._stored_response_ = None
     call.answered = False
     return True

@@ -61,11 +61,11 @@ def is_refusal(error: RpcError) -> bool:
 
 
 def is_unexpected_refusal(error: RpcError) -> bool:
-    """Return True if an error with a `hop` refuses the caller's identity, or finds no service.
+    """Return True if an error with a `_hop_` refuses the caller's identity, or finds no service.
 
     A handler may well catch any other refusal in its normal work.
     """
-    is_missing = error.code is StatusCode.UNIMPLEMENTED and not error.hop.address
+    is_missing = error.code is StatusCode.UNIMPLEMENTED and not error._hop_.address
     return is_missing or _refuses_identity(error)
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from copy import copy
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from libevrpc.aliases import also_named
 from libevrpc.call.binding import Binding
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode, UsageError
@@ -47,6 +48,7 @@ BURST_BYTES_MAX = 16 * 1024
 _T = TypeVar("_T")
 
 
+@also_named("check_length")
 class Stream:
     """Sends and receives byte strings at one end of a raw stream.
 
@@ -59,14 +61,14 @@ class Stream:
     """
 
     # The stream's lock may be held while that of its binding is taken, never the other way round.
-    # `streams` is that of the method whose messages it carries, or `UNARY` for a raw stream.
-    # `on_end` is called once, without a lock, when the stream has ended.
+    # `_streams_` is that of the method whose messages it carries, or `UNARY` for a raw stream.
+    # `_on_end_` is called once, without a lock, when the stream has ended.
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
         self.response: Any = None
-        self.streams = streams
+        self._streams_ = streams
         self.compress_type = 0
-        self.on_end: list[Callable[[RpcError | None], object]] = []
+        self._on_end_: list[Callable[[RpcError | None], object]] = []
         self._message_bytes_max = message_bytes_max
         self._binding: Binding[Engine] | None = None
         self._id = 0
@@ -134,7 +136,7 @@ class Stream:
         Raises:
             RpcError: a client has sent on a stream that has failed, and has not got that error yet.
         """
-        self.end(None, drop=True)
+        self._end_(None, drop=True)
 
     def __iter__(self) -> Self:
         return self
@@ -163,13 +165,13 @@ class Stream:
 
     # -- for bindings and calls ------------------------------------------------------------
 
-    def on_event(self, event: StreamEvent) -> None:
-        """Take an event of the engine. Not for users."""
+    def _on_event_(self, event: StreamEvent) -> None:
+        """Take an event of the engine."""
         if type(event) is StreamClosed:
             if not self._ended:
                 self._ended_by_peer = event.by_peer
                 self._unconfirmed = event.unconfirmed
-            self.end(event.error, drop=event.drop)
+            self._end_(event.error, drop=event.drop)
             return
         with self._lock:
             if type(event) is Message and not self._ended:
@@ -177,24 +179,18 @@ class Stream:
             self._received_all |= type(event) is StreamEnd
             self._notify()
 
-    def push(self, data: bytes) -> None:
-        """Do `send` without waiting for room; the caller limits what piles up. Raises as `send`.
-
-        Not for users.
-        """
+    def _push_(self, data: bytes) -> None:
+        """Do `send` without waiting for room; the caller limits what piles up. Raises as `send`."""
         with self._lock:
             self._put(data)
 
-    def check_length(self, data: bytes) -> None:
-        """Raise RpcError if a message is too long. Not for users."""
+    def _check_length_(self, data: bytes) -> None:
+        """Raise RpcError if a message is too long."""
         if len(data) > self._message_bytes_max:
             raise self._too_long(data)
 
-    def end(self, error: RpcError | None, *, drop: bool = False) -> None:
-        """End the stream; the reader gets `error` after the messages, unless these are dropped.
-
-        Not for users.
-        """
+    def _end_(self, error: RpcError | None, *, drop: bool = False) -> None:
+        """End the stream; the reader gets `error` after the messages, unless these are dropped."""
         if sys.is_finalizing():  # the loop thread no longer runs, and may have kept any lock
             return
         with self._lock:
@@ -206,11 +202,11 @@ class Stream:
             self._error = error
             self._release()
             self._notify()
-        while self.on_end:
-            self.on_end.pop()(error)
+        while self._on_end_:
+            self._on_end_.pop()(error)
 
-    def after_fork(self) -> None:
-        """End the copy in a forked child, without a frame to the peer. Not for users."""
+    def _after_fork_(self) -> None:
+        """End the copy in a forked child, without a frame to the peer."""
         self._lock = threading.RLock()  # a thread of the parent may hold it
         self._changed = None
         self._waiters = set()
@@ -245,7 +241,7 @@ class Stream:
 
     def _reset(self) -> None:
         self._error_known = True
-        self.end(RpcError(StatusCode.ABORTED, "an exception has ended the stream"), drop=True)
+        self._end_(RpcError(StatusCode.ABORTED, "an exception has ended the stream"), drop=True)
 
     def _raise_error(self) -> None:
         if self._error is not None:
@@ -254,7 +250,9 @@ class Stream:
 
     def _too_long(self, data: bytes) -> RpcError:
         text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
-        return RpcError(StatusCode.INVALID_ARGUMENT, text).over_grpc(StatusCode.RESOURCE_EXHAUSTED)
+        return RpcError(StatusCode.INVALID_ARGUMENT, text)._over_grpc_(
+            StatusCode.RESOURCE_EXHAUSTED
+        )
 
     def _writable(self) -> bool:
         if self._ended or self._sent_all:
@@ -369,11 +367,11 @@ class ServerStream(Stream):
                 reason = RpcError(StatusCode.CANCELLED, "the caller has left its stream")
                 hook(reason, error is not None)
 
-        self.on_end.append(on_end)
+        self._on_end_.append(on_end)
 
     def on_handler_error(self) -> None:
         """Reset a raw stream: the reply, which would carry the error, may have been sent."""
-        if self.streams == UNARY:
+        if self._streams_ == UNARY:
             self._reset()
 
     def _put(self, data: bytes) -> None:
@@ -523,8 +521,8 @@ class ClientStream(Stream):
                 self._notify()
             return True
 
-    def on_event(self, event: StreamEvent) -> None:
-        """See `Stream.on_event`."""
+    def _on_event_(self, event: StreamEvent) -> None:
+        """See `Stream._on_event_`."""
         if type(event) is Headers and self.on_headers is not None:
             self.on_headers(event.fields)
         if type(event) is not Message or self._headers is None or not self.connected:
@@ -535,7 +533,7 @@ class ClientStream(Stream):
                 self._sent_all |= type(event) is StreamOpened and not event.writable
                 if self._headers is None and isinstance(event, Headers | Message):
                     self._headers = event.fields if isinstance(event, Headers) else {}
-        super().on_event(event)
+        super()._on_event_(event)
 
     def leave(self, error: RpcError) -> None:
         """Reset the stream, and wait for the server's confirmation as after `close`."""
@@ -544,14 +542,14 @@ class ClientStream(Stream):
             log.warning(text, self._binding.transport.peer)
         self._must_arrive = True
         self._error_known = True
-        self.end(error)
+        self._end_(error)
 
     def waited_s(self, started_s: float, now_s: float, succeeded: bool) -> float:
         """Return how long the server has left the call unanswered from `started_s`; 0: unknown."""
         if self._first_read_s and not succeeded:
             return 0.0  # a stream that falls silent later may just have nothing to send
         # The time that an upload waits for its own source is not the server's.
-        since_s = self._servers_turn_s if self.streams.requests else started_s
+        since_s = self._servers_turn_s if self._streams_.requests else started_s
         if not since_s:
             return 0.0
         answered_s = self._first_read_s or now_s

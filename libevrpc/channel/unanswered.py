@@ -52,12 +52,12 @@ class Unanswered:
         engine = self._engine
         assert binding is not None
         stream: ClientStream | None = binding.streams.get(stream_id)
-        if stream is None or stream.streams != UNARY:
+        if stream is None or stream._streams_ != UNARY:
             return
 
         def on_done(call: ClientCall) -> None:
             loss = None if call.failure is None else call.failure.text
-            stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, loss or "unexpected reply"))
+            stream._end_(RpcError.from_errno(Errno.FAILED_SOCKET, loss or "unexpected reply"))
             binding.act(engine.settle, stream_id, loss)
 
         def release(_: object) -> None:
@@ -72,8 +72,8 @@ class Unanswered:
         call.oneway = True
         self._pending.futures[call.correlation_id] = call
         self._pending.calls[call.correlation_id] = call
-        stream.on_end.append(release)
-        if stream.closed and release in stream.on_end:  # it has ended before the hook was there
+        stream._on_end_.append(release)
+        if stream.closed and release in stream._on_end_:  # it has ended before the hook was there
             release(None)
 
     def report_loss(self, reason: str) -> None:
@@ -116,7 +116,7 @@ class Unanswered:
         transport = binding.transport
         began_s = monotonic_s()
         for stream in list(binding.streams.values()):
-            if stream.connected and stream.streams == UNARY:  # its messages must still arrive
+            if stream.connected and stream._streams_ == UNARY:  # its messages must still arrive
                 stream.leave(RpcError.from_errno(Errno.FAILED_SOCKET, "client is closed"))
         if not closing.deliver(binding, began_s - until_s):
             return False

@@ -160,9 +160,9 @@ class Attempts:
         if size > settings.request_bytes_max:
             text = f"request of {size} bytes, limit {settings.request_bytes_max} (body_bytes_max)"
             error = RpcError.from_errno(Errno.BAD_REQUEST, text)
-            raise self.fail(error.over_grpc(StatusCode.RESOURCE_EXHAUSTED), now_s)
+            raise self.fail(error._over_grpc_(StatusCode.RESOURCE_EXHAUSTED), now_s)
         if attachment or compress_type or log_id or settings.checksum or self.oneway or self.stream:
-            streams = None if self.stream is None else self.stream.streams
+            streams = None if self.stream is None else self.stream._streams_
             self._extras = RequestExtras(
                 attachment, compress_type, log_id, settings.checksum, self.oneway, streams
             )
@@ -266,9 +266,9 @@ class Attempts:
             if options.metadata and len(frame) > options.settings.frame_bytes_max:
                 text = f"request of {len(frame)} bytes, limit {options.settings.frame_bytes_max}"
                 error = RpcError.from_errno(Errno.BAD_REQUEST, text)
-                raise error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)
+                raise error._over_grpc_(StatusCode.RESOURCE_EXHAUSTED)
         except RpcError as error:
-            error.over_grpc(error.grpc_code or StatusCode.INTERNAL)
+            error._over_grpc_(error._grpc_code_ or StatusCode.INTERNAL)
             self.abandon(call, now_s)
             raise
         return frame
@@ -340,7 +340,7 @@ class Attempts:
         if call.origin and failure.errno == Errno.TIMED_OUT:
             error.origin = call.origin
         if failure.errno == Errno.BAD_RESPONSE:  # the peer does not keep to the protocol
-            error.over_grpc(StatusCode.UNAVAILABLE)
+            error._over_grpc_(StatusCode.UNAVAILABLE)
         broken = error.code is StatusCode.UNAVAILABLE
         return self._after_error(call, error, failure.sent, broken, now_s)
 
@@ -543,7 +543,7 @@ class Attempts:
         code = StatusCode.UNAVAILABLE
         if wait.until_s >= self.deadline_s:
             code = StatusCode.DEADLINE_EXCEEDED
-        return copy(error).over_grpc(code)  # other calls may have the same error
+        return copy(error)._over_grpc_(code)  # other calls may have the same error
 
     # -- servers that lack the service or method ----------------------------------------
 
@@ -611,7 +611,7 @@ class Attempts:
             response = options.spec.parse(payload)
         except RpcError as exc:
             error = RpcError.from_errno(Errno.BAD_RESPONSE, exc.text)
-            raise self.fail(error.over_grpc(exc.grpc_code or error.code), now_s) from None
+            raise self.fail(error._over_grpc_(exc._grpc_code_ or error.code), now_s) from None
         if options.controller is not None or options.settings.intercepted:
             self._note_end(reply, now_s)
         if options.dependency is not None:
@@ -631,7 +631,7 @@ class Attempts:
         address = "" if self._endpoint is None else self._endpoint.address
         spec = options.spec
         is_trouble = is_fault(error) or is_refusal(error) or self._is_expiry(error, now_s)
-        error.hop = Hop(
+        error._hop_ = Hop(
             spec.service, spec.method, address, self.started_s, error.origin, is_trouble
         )
         if options.dependency is not None:
@@ -662,17 +662,17 @@ class Attempts:
         elif self._is_expiry(error, now_s):
             code = StatusCode.DEADLINE_EXCEEDED
             served = scope.call if scope is not None and self.options.own_timeout_s else None
-            counts = served is None or error.hop.had_time(served.arrived_s, served.deadline_s)
+            counts = served is None or error._hop_.had_time(served.arrived_s, served.deadline_s)
         else:  # `Escapes` counts the other refusals, unless the handler expects them
             counts = is_refused or is_fault(error)
         if counts:
-            dependency.add_failure(error.hop, code, is_refused)
+            dependency.add_failure(error._hop_, code, is_refused)
 
     def _note_end(self, outcome: Reply | RpcError, now_s: float) -> None:
         options = self.options
         end = (outcome, self._endpoint, self._retries, now_s - self.started_s)
         if options.controller is not None:
-            options.controller.note_end(*end)
+            options.controller._note_end_(*end)
         elif options.settings.intercepted:
             options.end = end
 

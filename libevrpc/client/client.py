@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, Unpack, cast, overload
 
 from google.protobuf.descriptor import ServiceDescriptor
 
+from libevrpc.aliases import also_named
 from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
 from libevrpc.balancing.breaker import BreakerPolicy
 from libevrpc.balancing.retry import RetryBudget, RetryPolicy
@@ -109,10 +110,11 @@ class Route(NamedTuple):
     settings: CallSettings
 
 
+@also_named("channel_factory", "options_and_request", "refined", "route")
 class ClientBase:
     """Settings, routes and connections, of `RpcClient` and of the client for asyncio."""
 
-    client_profile = ClientProfile()  # a subclass may replace it before it calls the constructor
+    _client_profile_ = ClientProfile()  # a subclass may replace it before it calls the constructor
 
     def __init__(
         self,
@@ -136,8 +138,9 @@ class ClientBase:
             **settings,
         }
         self.settings = load_settings(
-            self.client_profile.settings_class, config=config, arguments=given
+            self._client_profile_.settings_class, config=config, arguments=given
         )
+        """The settings in effect."""
         self._target = _target_of(target, config)
         with self.settings.located():
             require_adapter(self._target, self.settings)
@@ -149,22 +152,22 @@ class ClientBase:
         with self.settings.located():
             self._token = ShownToken(self.settings.token_file)
             self._secure = self._open_tls()
-        self.client_protocol = open_protocol(
-            self.settings, self._target, self._secure is not None, self.client_profile.authority
+        self._client_protocol_ = open_protocol(
+            self.settings, self._target, self._secure is not None, self._client_profile_.authority
         )
         self._rng = Random()
         self.timeout_s = self.settings.timeout_s
         """The timeout in seconds of calls that set none."""
         self._object_specs: dict[tuple[str, int, Any], MethodSpec] = {}
         self._closed = False
-        self.after_fork()
+        self._after_fork_()
         watch_forks(self)
 
     def _open_tls(self) -> Secure | None:
-        if self.client_profile.make_ssl_context is not None:
+        if self._client_profile_.make_ssl_context is not None:
             if self._ssl_context is not None or self.settings.tls == "off":
                 raise ConfigError("credentials ask for TLS: leave out ssl_context and tls = off")
-            self._ssl_context = self.client_profile.make_ssl_context(self.settings.wire)
+            self._ssl_context = self._client_profile_.make_ssl_context(self.settings.wire)
         if self._ssl_context is not None and self.settings.tls == "auto":
             self.settings = adjusted(self.settings, {"tls": "required"})
         if tls_mode(self.settings) == "off":
@@ -173,12 +176,12 @@ class ClientBase:
 
         return ClientTls(self.settings, self._ssl_context, self.settings.tls_server_name)
 
-    def after_fork(self) -> None:
-        """Start without connections; those of a parent process are its own. Not for users."""
+    def _after_fork_(self) -> None:
+        """Start without connections; those of a parent process are its own."""
         self._lock = threading.Lock()
         self._resources: _Resources | None = None
         self._routes: dict[str, Route] = {}
-        self.default_options: dict[MethodSpec, CallOptions] = {}
+        self._default_options_: dict[MethodSpec, CallOptions] = {}
         self._lost_streams: deque[RpcError] = deque(maxlen=1)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -212,7 +215,7 @@ class ClientBase:
         """
         return Stub(self, service)
 
-    def options_and_request(
+    def _options_and_request_(
         self,
         method: str | MethodBase,
         arguments: tuple[Any, ...],
@@ -221,11 +224,11 @@ class ClientBase:
         streams: bool = False,
         oneway: bool = False,
     ) -> tuple[CallOptions, Any]:
-        """Separate the options of a call from its request. Not for users."""
+        """Separate the options of a call from its request."""
         if isinstance(method, MethodBase):
-            if len(arguments) != 1 or method.spec.streams != UNARY:
+            if len(arguments) != 1 or method._spec_.streams != UNARY:
                 raise UsageError("pass a method without streams, and one request")
-            return method.options(**keywords), arguments[0]
+            return method._options_(**keywords), arguments[0]
         take = keywords.pop
         spec = self._object_spec(
             method, take("content_type", ContentType.MSGPACK), take("result", None)
@@ -236,30 +239,30 @@ class ClientBase:
         idempotent = take("idempotent", None)
         if streams:
             spec = spec.streaming(RESPONSE_STREAM)
-        options = self.call_options(spec, timeout_s, controller, key, idempotent, oneway=oneway)
+        options = self._call_options_(spec, timeout_s, controller, key, idempotent, oneway=oneway)
         return options, (arguments, keywords)
 
     def _object_spec(self, method: str, content_type: int, result: Any) -> MethodSpec:
         try:
             spec = self._object_specs.get((method, content_type, result))
         except TypeError:  # an argument has no hash: `object_spec` raises what is wrong with it
-            return self.client_protocol.object_spec(method, content_type, result)
+            return self._client_protocol_.object_spec(method, content_type, result)
         if spec is None:
-            spec = self.client_protocol.object_spec(method, content_type, result)
+            spec = self._client_protocol_.object_spec(method, content_type, result)
             self._keep_spec((method, content_type, result), spec)
         return spec
 
-    def typed_spec(
+    def _typed_spec_(
         self, name: str, method: MethodContract, content_type: int | None, borrows: bool
     ) -> MethodSpec:
-        """Return the spec of a method of the typed service `name`. Not for users."""
+        """Return the spec of a method of the typed service `name`."""
         if content_type is None:
             content_type = ContentType.MSGPACK
         key = name, content_type, (method, borrows)
         spec = self._object_specs.get(key)
         if spec is None:
             own = method.for_owner(self.settings.decoded_bytes_max, self.settings.edition)
-            spec = typed_method(self.client_protocol, name, own, content_type, borrows)
+            spec = typed_method(self._client_protocol_, name, own, content_type, borrows)
             self._keep_spec(key, spec)
         return spec
 
@@ -278,8 +281,8 @@ class ClientBase:
             route = next(iter(routes.copy().values()), None)  # another thread may add one
         return () if route is None else route.router.endpoints()
 
-    def close_routes(self) -> None:
-        """Do the work of `RpcClient.close`. Blocks. Not for users."""
+    def _close_routes_(self) -> None:
+        """Do the work of `RpcClient.close`. Blocks."""
         if sys.is_finalizing():  # the loop thread no longer runs, so it cannot be waited for
             return
         with self._lock:
@@ -287,7 +290,7 @@ class ClientBase:
                 return
             self._closed = True
             self._routes = {}
-            self.default_options = {}
+            self._default_options_ = {}
             resources = self._resources
             self._resources = None
         if resources is not None:
@@ -296,7 +299,7 @@ class ClientBase:
             raise self._lost_streams.pop()
 
     @accelerated
-    def call_options(
+    def _call_options_(
         self,
         spec: MethodSpec,
         timeout_s: float | None,
@@ -307,7 +310,7 @@ class ClientBase:
         metadata: Mapping[str, str] | None = None,
         oneway: bool = False,
     ) -> CallOptions:
-        """Return the options of a call. Not for users.
+        """Return the options of a call.
 
         Raises:
             UsageError: an option is wrong, the client is closed, or the call `waits` on a loop.
@@ -315,7 +318,7 @@ class ClientBase:
         # Most threads have never run a loop, and the look at `LOOP_THREADS` saves them a call.
         if waits and get_ident() in LOOP_THREADS and on_any_loop():
             raise UsageError(_WOULD_BLOCK)
-        defaults = self.default_options.get(spec)
+        defaults = self._default_options_.get(spec)
         scope = current_scope()
         if defaults is None or defaults.timeout_s != self.timeout_s:
             defaults = self._make_defaults(spec)
@@ -338,10 +341,10 @@ class ClientBase:
 
     def _make_defaults(self, spec: MethodSpec) -> CallOptions:
         # `close` replaces the dict, so defaults that are made meanwhile go to the discarded one.
-        kept = self.default_options
+        kept = self._default_options_
         unary = spec.streams == UNARY
         timeout_s = self.timeout_s if unary else self.settings.stream_timeout_s
-        router, settings = self.route(spec.lookup)
+        router, settings = self._route_(spec.lookup)
         defaults = CallOptions.defaults(spec, router, settings, timeout_s)
         if len(kept) >= _SPECS_KEPT_MAX:
             kept.clear()
@@ -349,8 +352,8 @@ class ClientBase:
             kept[spec] = defaults
         return defaults
 
-    def route(self, service: str, *, waits: bool = False) -> Route:
-        """Return the router of `service`, and the settings of its calls. Not for users.
+    def _route_(self, service: str, *, waits: bool = False) -> Route:
+        """Return the router of `service`, and the settings of its calls.
 
         Raises:
             UsageError: the client is closed, or the call would block a loop thread.
@@ -378,7 +381,7 @@ class ClientBase:
                 self._resources = resources
             resolver = open_resolver(self._target, self._lookup_name(service), self.settings)
             router = self._make_router(service, resources.loop, resolver)
-            resolver = self.refined(resolver, resources.loop)
+            resolver = self._refined_(resolver, resources.loop)
             resources.add(router, resolver)
             router.registry_error = resolver.error_state
             router.refresh = resolver.refresh
@@ -389,7 +392,7 @@ class ClientBase:
 
     def _call_settings(self, resources: _Resources) -> CallSettings:
         made = CallSettings(self.settings, resources.loop, resources, self._chain)
-        if self.client_profile.like_grpcio:
+        if self._client_profile_.like_grpcio:
             made.timeout_s_max = NO_DEADLINE_S
             made.server_wait_s = self.settings.resolve_timeout_s
             made.fails_fast = True
@@ -403,18 +406,18 @@ class ClientBase:
             return lookup
         return f"{named}/{method}" if method else named
 
-    def refined(self, resolver: Resolver, loop: EventLoop) -> Resolver:
-        """Return the resolver that a router follows, which may list processes. Not for users."""
+    def _refined_(self, resolver: Resolver, loop: EventLoop) -> Resolver:
+        """Return the resolver that a router follows, which may list processes."""
         settings = self.settings
         if not (settings.spread_processes and self._target.scheme in _LISTS_OF_SHARED_PORTS):
             return resolver
         from libevrpc.client.processes import ProcessResolver
 
         dial_s = settings.resolve_timeout_s + settings.connect_timeout_s
-        return ProcessResolver(resolver, loop, self.channel_factory(loop), dial_s)
+        return ProcessResolver(resolver, loop, self._channel_factory_(loop), dial_s)
 
-    def channel_factory(self, loop: EventLoop) -> Callable[[Endpoint], Channel]:
-        """Return the function that makes the channel of an endpoint. Not for users."""
+    def _channel_factory_(self, loop: EventLoop) -> Callable[[Endpoint], Channel]:
+        """Return the function that makes the channel of an endpoint."""
         settings = self.settings
         options = ConnectionOptions(
             limits=MessageLimits(
@@ -426,7 +429,7 @@ class ClientBase:
             keep_freed_bytes=requested_keep_bytes(settings),
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             on_stream_lost=self._lost_streams.append,
-            silence_s_max=self.client_profile.silence_s_max,
+            silence_s_max=self._client_profile_.silence_s_max,
             eager_requests=settings.eager_requests,
             calls_wait=Rule.CALLS_WAIT_FOR_A_PLACE.holds(settings.edition),
         )
@@ -434,10 +437,10 @@ class ClientBase:
             settings.resolve_timeout_s,
             settings.connect_timeout_s,
             secure=self._secure,
-            proxy_of=self.client_profile.proxy_of,
-            both_loopbacks=self.client_profile.both_loopbacks,
+            proxy_of=self._client_profile_.proxy_of,
+            both_loopbacks=self._client_profile_.both_loopbacks,
         )
-        connections = self.client_protocol.connections
+        connections = self._client_protocol_.connections
         return lambda endpoint: Channel(endpoint, loop, options, times, factory=connections)
 
     def _make_router(self, service: str, loop: EventLoop, resolver: Resolver) -> Router:
@@ -454,9 +457,9 @@ class ClientBase:
             if settings.eject_outliers and settings.balancer != "lars":
                 balancer.eject_outliers()
         if settings.even_keys:
-            balancer.spread_keys_evenly()
+            balancer._spread_keys_evenly_()
         if self._target.scheme != "direct":  # a single server without tags is no mistake
-            balancer.prefer_tags = settings.prefer_tags
+            balancer._prefer_tags_ = settings.prefer_tags
         router = Router(
             service,
             balancer,
@@ -464,7 +467,7 @@ class ClientBase:
             RetryPolicy(settings.retries_max),
             self._rng,
             loop,
-            self.channel_factory(loop),
+            self._channel_factory_(loop),
             RetryBudget(settings.hedge_percent / 100.0, 0.1),
         )
         router.moves_calls = not self._balancer_class and settings.balancer in _DRAWING_BALANCERS
@@ -497,9 +500,6 @@ class RpcClient(ClientBase):
             innermost; see docs/howto/interceptors.md.
         ssl_context: a TLS context to use instead of the `tls_*_file` settings.
         **settings: any other client setting; see docs/reference/configuration.md.
-
-    Attributes:
-        settings (ClientSettings): the settings in effect.
 
     Raises:
         ConfigError: the target or a setting is invalid, or a required library is missing.
@@ -560,7 +560,7 @@ class RpcClient(ClientBase):
             UsageError: the method name is invalid, or the caller is a loop thread.
         """
         spec = self._object_spec(method, content_type, result)
-        options = self.call_options(
+        options = self._call_options_(
             spec, timeout_s, controller, key, idempotent or None, waits=True
         )
         return outgoing.run(options, (arguments, keywords))
@@ -586,7 +586,7 @@ class RpcClient(ClientBase):
     ) -> CallFuture:
         """Start a call and return its future. The arguments are those of `call`."""
         spec = self._object_spec(method, content_type, result)
-        options = self.call_options(spec, timeout_s, controller, key, idempotent or None)
+        options = self._call_options_(spec, timeout_s, controller, key, idempotent or None)
         return outgoing.start(options, (arguments, keywords))
 
     def oneway(
@@ -607,7 +607,9 @@ class RpcClient(ClientBase):
         The arguments are those of `call`, but `idempotent` and `result` have no effect.
         """
         spec = self._object_spec(method, content_type, None)
-        options = self.call_options(spec, timeout_s, controller, key, None, waits=True, oneway=True)
+        options = self._call_options_(
+            spec, timeout_s, controller, key, None, waits=True, oneway=True
+        )
         outgoing.run(options, (arguments, keywords), send_oneway)
 
     def broadcast(
@@ -645,7 +647,7 @@ class RpcClient(ClientBase):
         """
         refuse_key(keywords)
         spec = self._object_spec(method, content_type, result)
-        options = self.call_options(
+        options = self._call_options_(
             spec, timeout_s, controller, None, idempotent or None, waits=True
         )
         found: dict[str, Any] = outgoing.run(
@@ -656,7 +658,7 @@ class RpcClient(ClientBase):
     def stream(self, method: str, /, *arguments: Any, **keywords: Any) -> StreamCall[None, Any]:
         """Call a plain object's generator with the arguments of `call`; return an iterator."""
         return StreamCall(
-            Exchange(*self.options_and_request(method, arguments, keywords, streams=True))
+            Exchange(*self._options_and_request_(method, arguments, keywords, streams=True))
         )
 
     def open_stream(self, method: str | MethodBase, /, *arguments: Any, **keywords: Any) -> Stream:
@@ -668,7 +670,7 @@ class RpcClient(ClientBase):
         Raises:
             RpcError: the call failed, or the stream was not accepted.
         """
-        options, request = self.options_and_request(method, arguments, keywords)
+        options, request = self._options_and_request_(method, arguments, keywords)
         with contextlib.ExitStack() as unless_open:
             unless_open.enter_context(stream := new_stream(options))
             stream.response = outgoing.run(
@@ -687,7 +689,7 @@ class RpcClient(ClientBase):
             RpcError: with `DATA_LOSS` if the end of a raw stream may not have arrived. The client
                 is closed nevertheless.
         """
-        self.close_routes()
+        self._close_routes_()
 
     def __enter__(self) -> Self:
         return self

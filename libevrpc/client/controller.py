@@ -90,10 +90,10 @@ class ClientController:
 
     # -- for the client -----------------------------------------------------------------
 
-    def note_end(
+    def _note_end_(
         self, outcome: Reply | RpcError, server: Endpoint | None, retries: int, latency_s: float
     ) -> None:
-        """Store how the call has ended. Called by the client. Not for users."""
+        """Store how the call has ended. Called by the client."""
         self.peer = "" if server is None else server.address
         self.retries = retries
         self.latency_s = latency_s

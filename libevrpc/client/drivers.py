@@ -134,10 +134,10 @@ def start_future(
     """
     if future is None:
         future = Completion()
-    driver = LoopDriver(options, payload, loop, future.settle)
+    driver = LoopDriver(options, payload, loop, future._settle_)
     if stream is not None and not driver.prepare(stream):
         return future
-    future.on_cancel = driver.cancel
+    future._on_cancel_ = driver.cancel
     if stream is not None and stream.closed:  # the handler that makes the call is cancelled
         driver.cancel()
     else:

@@ -44,11 +44,11 @@ class Completion(Generic[Response]):
     It takes no lock, so neither Ctrl-C nor a fork can leave one held.
 
     Attributes:
-        on_cancel: cancels the call, and returns the result of `cancel`.
+        _on_cancel_: cancels the call, and returns the result of `cancel`.
     """
 
     # These defaults also serve a program's subclass that does not call the constructor.
-    on_cancel: Callable[[], object] | None = None
+    _on_cancel_: Callable[[], object] | None = None
     _done = False
     _value: Any = None
     _error: EvrpcError | None = None
@@ -107,8 +107,8 @@ class Completion(Generic[Response]):
         Returns:
             True if the call ends as cancelled. False if it has ended or is just ending.
         """
-        on_cancel = self.on_cancel
-        if on_cancel is None or self._done or self.is_orphaned():
+        on_cancel = self._on_cancel_
+        if on_cancel is None or self._done or self._is_orphaned_():
             return False
         return bool(on_cancel())
 
@@ -116,8 +116,8 @@ class Completion(Generic[Response]):
         """Return True if the call ended by `cancel`."""
         return hasattr(self._error, _BY_CALLER) and self.done()
 
-    def settle(self, value: Response | None, error: Any) -> None:
-        """Set the result or the error; the first call counts. Not for users."""
+    def _settle_(self, value: Response | None, error: Any) -> None:
+        """Set the result or the error; the first call counts."""
         try:
             self._unsettled.pop()
         except IndexError:
@@ -125,14 +125,14 @@ class Completion(Generic[Response]):
         self._value = value
         if error is not None:
             self._error = error
-        self.on_cancel = None
+        self._on_cancel_ = None
         self._publish(value, error)
         self._done = True
         if self._callbacks:
             self._run_callbacks()
 
-    def is_orphaned(self) -> bool:
-        """Return True in a forked child and at the interpreter's exit. Not for users.
+    def _is_orphaned_(self) -> bool:
+        """Return True in a forked child and at the interpreter's exit.
 
         No thread drives the call there, and those that did may have left its locks held.
         """
@@ -157,7 +157,7 @@ class Completion(Generic[Response]):
     def _wait_done(self, timeout_s: float | None) -> None:
         if self.done():
             return
-        if self.is_orphaned():
+        if self._is_orphaned_():
             raise UsageError(
                 "this call belongs to the parent process, or the interpreter is exiting"
             )
@@ -202,7 +202,7 @@ class CallFuture(Completion[Response], Future[Response]):
         if self._done:
             return True
         is_unsettled = getattr(self, "_unsettled", True)  # a subclass may skip the constructor
-        if is_unsettled or self.is_orphaned():
+        if is_unsettled or self._is_orphaned_():
             return False
         return Future.done(self)  # `_publish` wakes `concurrent.futures.wait` before `_done` is set
 
@@ -244,11 +244,11 @@ class CallFuture(Completion[Response], Future[Response]):
         return f"<{type(self).__name__} {state}>"
 
     def set_result(self, result: Any) -> NoReturn:
-        """Raise: only the call itself sets its result. Not for users."""
+        """Raise `InvalidStateError`, because only the call itself sets its result."""
         raise InvalidStateError("only the call itself ends its future")
 
     def set_exception(self, exception: BaseException | None) -> NoReturn:
-        """Raise: only the call itself sets its error. Not for users."""
+        """Raise `InvalidStateError`, because only the call itself sets its error."""
         raise InvalidStateError("only the call itself ends its future")
 
     def _publish(self, value: Any, error: BaseException | None) -> None:

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from libevrpc.client.connectivity import Connectivity
 
 CallEnd = tuple[Reply | RpcError, Endpoint | None, int, float]
-"""The arguments of `ClientController.note_end`."""
+"""The arguments of `ClientController._note_end_`."""
 
 
 class CallSettings:
@@ -201,7 +201,7 @@ class CallOptions:
         controller = ClientController()
         self.controller = controller
         if self.end:
-            controller.note_end(*self.end)
+            controller._note_end_(*self.end)
         return controller
 
 

@@ -128,13 +128,13 @@ class _Started:
             is_interrupt = not isinstance(exc, Exception)
             if done is None and (is_callers_mistake or is_interrupt):
                 raise
-            self._outcome.settle(None, exc)
+            self._outcome._settle_(None, exc)
             return
         if inner is None:
-            self._outcome.settle(self._call.response, None)
+            self._outcome._settle_(self._call.response, None)
             return
         self._inner = inner
-        self._outcome.on_cancel = self._cancel
+        self._outcome._on_cancel_ = self._cancel
         if self._cancelled:
             inner.cancel()
         inner.add_done_callback(self.go_on)

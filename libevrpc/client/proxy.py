@@ -43,12 +43,12 @@ class ProxyOwner(Protocol):
 
     settings: ClientSettings
 
-    def typed_spec(
+    def _typed_spec_(
         self, name: str, method: MethodContract, content_type: int | None, borrows: bool
     ) -> MethodSpec:
         """Return the spec of a method of the service `name`."""
 
-    def call_options(
+    def _call_options_(
         self,
         spec: MethodSpec,
         timeout_s: float | None,
@@ -115,9 +115,9 @@ class Proxy:
         given = self._options.get
         service = given("name") or self._contract.name
         borrows = bool(given("borrow_arrays"))
-        spec = self._client.typed_spec(service, method, given("content_type"), borrows)
+        spec = self._client._typed_spec_(service, method, given("content_type"), borrows)
         options = partial(
-            self._client.call_options,
+            self._client._call_options_,
             spec,
             given("timeout_s"),
             given("controller"),

@@ -153,8 +153,10 @@ class Router(RouterCore):
         clock: Callable[[], float] | None = None,
     ) -> None:
         clock = clock or monotonic_s
-        balancer.probe_by_calls = False  # a call would wait for a frozen server until its deadline
-        balancer.on_error = partial(_log_balancer_error, type(balancer).__name__)
+        balancer._probe_by_calls_ = (
+            False  # a call would wait for a frozen server until its deadline
+        )
+        balancer._on_error_ = partial(_log_balancer_error, type(balancer).__name__)
         self.has_endpoints = threading.Event()
         self.registry_answered = threading.Event()
         self.ready = False
@@ -212,7 +214,7 @@ class Router(RouterCore):
         with self._lock:
             if self.closed:
                 return
-            self._balancer.update(endpoints)
+            self._balancer._update_(endpoints)
             self._endpoints = endpoints.endpoints
             self._has_slots = endpoints.slots is not None
             self._cached = endpoints.remembered
@@ -226,7 +228,7 @@ class Router(RouterCore):
             self._retired = [each for each in self._retired if not each.ended] + retired
             self._hangs.keep_only(self._channels)
             self.only = None
-            alone = len(endpoints.endpoints) == 1 and not self._balancer.counts_every_call
+            alone = len(endpoints.endpoints) == 1 and not self._balancer._counts_every_call_
             if alone and not endpoints.endpoints[0].limit:
                 endpoint = endpoints.endpoints[0]
                 self.only = (endpoint, self._channel(endpoint))
@@ -242,7 +244,7 @@ class Router(RouterCore):
         for callback in callbacks:
             callback()
         self.on_change()
-        if self._balancer.prefer_tags:
+        if self._balancer._prefer_tags_:
             self._check_tags(endpoints)
 
     def _check_tags(self, endpoints: EndpointSet) -> None:
@@ -250,10 +252,10 @@ class Router(RouterCore):
         if self._tags_checked or endpoints.remembered or not endpoints.endpoints:
             return  # a cached list may lack tags that are new
         found = {tag for endpoint in endpoints.endpoints for tag in endpoint.tags}
-        if found.isdisjoint(self._balancer.prefer_tags):
+        if found.isdisjoint(self._balancer._prefer_tags_):
             self._tags_checked = True
             text = "prefer_tags = %s: no server of %s has one of these tags; servers have: %s"
-            preferred = ", ".join(self._balancer.prefer_tags)
+            preferred = ", ".join(self._balancer._prefer_tags_)
             present = one_line(", ".join(map(repr, sorted(found)))) or "none"
             log.warning(text, preferred, self._service, present)
 
@@ -337,16 +339,16 @@ class Router(RouterCore):
             if self.only is not None:
                 return self.only
             balancer = self._balancer
-            endpoint = balancer.pick(now_s, key, tried)
+            endpoint = balancer._pick_(now_s, key, tried)
             if endpoint is None and tried:
-                endpoint = balancer.pick(now_s, key)
+                endpoint = balancer._pick_(now_s, key)
             if endpoint is None:
-                if text := balancer.limit_reached():
+                if text := balancer._limit_reached_():
                     raise RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
                 if self._unusable:
                     raise RpcError(StatusCode.UNAVAILABLE, self._unusable)
                 return None
-            balancer.started(endpoint, now_s)
+            balancer._started_(endpoint, now_s)
             return endpoint, self._channels.get(endpoint.address) or self._channel(endpoint)
 
     def credit_calls(self, now_s: float) -> None:
@@ -372,16 +374,16 @@ class Router(RouterCore):
                 raise RpcError(StatusCode.UNAVAILABLE, text, errno=Errno.FAILED_SOCKET)
             self._budget.called(now_s)
             if self.only is None:
-                self._balancer.started(endpoint, now_s)
+                self._balancer._started_(endpoint, now_s)
             return endpoint, self._channel(endpoint)
 
     def pick_idle(self, process: Endpoint, now_s: float) -> Picked:
         """Count a call as started on an idle process; return None if that is no longer usable."""
         with self._lock:
-            endpoint = None if self.closed else self._balancer.usable(process.address)
+            endpoint = None if self.closed else self._balancer._usable_(process.address)
             if endpoint is None or self.only is not None:
                 return None
-            self._balancer.started(endpoint, now_s)
+            self._balancer._started_(endpoint, now_s)
             return endpoint, self._channel(endpoint)
 
     def report(
@@ -389,8 +391,8 @@ class Router(RouterCore):
     ) -> None:
         """Do `succeeded` by the balancer."""
         with self._lock:
-            self._balancer.finished(endpoint, now_s, latency_s, True)
-            self._balancer.compare(endpoint, now_s, latency_s)
+            self._balancer._finished_(endpoint, now_s, latency_s, True)
+            self._balancer._compare_(endpoint, now_s, latency_s)
             self._hangs.answered(endpoint.address, now_s, method, waited_s)
 
     def cut_short(
@@ -402,7 +404,7 @@ class Router(RouterCore):
                 if not self._hangs.timed_out(
                     endpoint.address, method, waited_s, own_timeout_s, now_s
                 ):
-                    self._balancer.finished(endpoint, now_s, waited_s, None)
+                    self._balancer._finished_(endpoint, now_s, waited_s, None)
                     return
         self.failed(endpoint, RpcError.from_errno(Errno.TIMED_OUT, ""), now_s, waited_s, False)
 
@@ -410,36 +412,36 @@ class Router(RouterCore):
         """Count a started call as ended, neither for the server nor against it."""
         if self.only is None:
             with self._lock:
-                self._balancer.finished(endpoint, now_s, 0.0, None)
+                self._balancer._finished_(endpoint, now_s, 0.0, None)
 
     def failed(
         self, endpoint: Endpoint, error: RpcError, now_s: float, latency_s: float, broken: bool
     ) -> None:
         """Count a started call as failed; `broken`: its connection failed, or the server stops."""
-        trips = broken or (error.code in self._balancer.faults and not is_mistake(error))
+        trips = broken or (error.code in self._balancer._faults_ and not is_mistake(error))
         refreshes = trips and now_s >= self._refresh_at_s
         if self.only is None:
             with self._lock:
                 balancer = self._balancer
                 if broken:  # the time until a connection breaks does not predict a latency
-                    balancer.set_aside(endpoint, now_s)
-                    balancer.finished(endpoint, now_s, 0.0, False)
+                    balancer._set_aside_(endpoint, now_s)
+                    balancer._finished_(endpoint, now_s, 0.0, False)
                 elif trips:
-                    balancer.compare(endpoint, now_s, FAILED)
-                    balancer.finished(endpoint, now_s, latency_s, False)
+                    balancer._compare_(endpoint, now_s, FAILED)
+                    balancer._finished_(endpoint, now_s, latency_s, False)
                 elif is_fault(error):  # a handler has failed, as it may on every server
                     self._hangs.answered(endpoint.address, now_s)
-                    balancer.compare(endpoint, now_s, FAILED)
-                    balancer.finished(endpoint, now_s, latency_s, None)
+                    balancer._compare_(endpoint, now_s, FAILED)
+                    balancer._finished_(endpoint, now_s, latency_s, None)
                 elif error.code is StatusCode.CANCELLED:
-                    balancer.finished(endpoint, now_s, latency_s, None)
+                    balancer._finished_(endpoint, now_s, latency_s, None)
                 elif is_mistake(error):  # no handler has run, or the time is that of a long message
-                    balancer.finished(endpoint, now_s, 0.0, None)
+                    balancer._finished_(endpoint, now_s, 0.0, None)
                 else:
                     self._hangs.answered(endpoint.address, now_s)
-                    balancer.finished_as_declined(endpoint, now_s, latency_s)
-                due_s = balancer.next_probe_s
-                refreshes = refreshes and balancer.all_fail()
+                    balancer._finished_as_declined_(endpoint, now_s, latency_s)
+                due_s = balancer._next_probe_s_
+                refreshes = refreshes and balancer._all_fail_()
             if due_s < self._probe_at_s:
                 self._loop.post(self._schedule_probe)
         if refreshes:
@@ -521,22 +523,24 @@ class Router(RouterCore):
             self.redirects = self._refusals.avoids_any(now_s)
             addresses = self._refusals.addresses(now_s, [(service, ""), name])
             lacking = self._listed_at(addresses)
-            if all(each.address in addresses for each in balancer.states() if each.breaker.closed):
+            if all(
+                each.address in addresses for each in balancer._states_() if each._breaker_.closed
+            ):
                 # The others are down, and these may have gained the service.
                 lacking = [each for each in lacking if each in tried]
             if lacking and self.has_untried(lacking) and not self.closed:
                 # A first try finds out whether a server has gained the method. Retries are too few
                 # for that where most servers lack it, so they prefer one that has never refused.
                 earlier = self._listed_at(self._refusals.ever_refused(name) if tried else ())
-                endpoint = balancer.pick(now_s, key, Exclusions(tried, lacking + earlier))
-                endpoint = endpoint or balancer.pick(now_s, key, Exclusions(tried, lacking))
-                endpoint = endpoint or balancer.pick(now_s, key, Exclusions((), lacking))
+                endpoint = balancer._pick_(now_s, key, Exclusions(tried, lacking + earlier))
+                endpoint = endpoint or balancer._pick_(now_s, key, Exclusions(tried, lacking))
+                endpoint = endpoint or balancer._pick_(now_s, key, Exclusions((), lacking))
                 if endpoint is None:
                     text = f"all servers of {service} have as many calls as they allow this client"
                     raise RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
                 if not tried:
                     self._budget.called(now_s)
-                balancer.started(endpoint, now_s)
+                balancer._started_(endpoint, now_s)
                 return endpoint, self._channel(endpoint)
         return self.pick(key, tried, now_s)
 
@@ -593,7 +597,7 @@ class Router(RouterCore):
         """
         with self._lock:
             lacking = self._refusals.addresses(self._clock())  # an offer names no service
-            sound = self._balancer.sound_substitutes_for(stopping)
+            sound = self._balancer._sound_substitutes_for_(stopping)
             others = [each for each in sound if each.address not in lacking]
             if self.closed or not (others and self.retries_max):
                 return
@@ -606,7 +610,7 @@ class Router(RouterCore):
         if process is None or not (self.moves_calls and self.retries_max):
             return
         with self._lock:
-            endpoint = None if self.closed else self._balancer.usable(process.address)
+            endpoint = None if self.closed else self._balancer._usable_(process.address)
             lacking = self._refusals.addresses(self._clock())
             if endpoint is None or endpoint.address in lacking:
                 return
@@ -615,7 +619,7 @@ class Router(RouterCore):
 
     def _schedule_probe(self) -> None:
         with self._lock:
-            due_s = _NEVER_S if self.closed else self._balancer.next_probe_s
+            due_s = _NEVER_S if self.closed else self._balancer._next_probe_s_
         if due_s < self._probe_at_s:
             self._probe_at_s = due_s
             self._loop.call_at(due_s, self._probe)
@@ -626,7 +630,7 @@ class Router(RouterCore):
         now_s = self._clock()
         while True:
             with self._lock:
-                endpoint = None if self.closed else self._balancer.claim_probe(now_s)
+                endpoint = None if self.closed else self._balancer._claim_probe_(now_s)
                 if endpoint is None:
                     break
                 channel = self._channel(endpoint)
@@ -646,5 +650,5 @@ class Router(RouterCore):
             alive = False
         log.debug("probe peer=%s alive=%s", endpoint.address, alive)
         with self._lock:
-            self._balancer.probed(endpoint, self._clock(), alive)
+            self._balancer._probed_(endpoint, self._clock(), alive)
         self._schedule_probe()

@@ -28,10 +28,10 @@ class RetryThrottle:
         self._max = tokens_max * _PARTS_PER_TOKEN
         self._earned = int(round(ratio * _PARTS_PER_TOKEN, 6))
         self._left = self._max
-        self.after_fork()
+        self._after_fork_()
         watch_forks(self)
 
-    def after_fork(self) -> None:
+    def _after_fork_(self) -> None:
         """Make a new lock, since a thread of the parent may hold the old one."""
         self._lock = threading.RLock()  # reentrant for signal handlers that make calls
 
@@ -66,7 +66,7 @@ class StatusRetries:
 
     def covers(self, error: RpcError) -> bool:
         """Return True if the status of a failed try allows a retry, and count the try."""
-        if (error.grpc_code or error.code) not in self.codes:
+        if (error._grpc_code_ or error.code) not in self.codes:
             return False
         return self.throttle is None or self.throttle.count_failure()
 

@@ -53,9 +53,9 @@ class _Offer:
         if (controller := options.controller) is not None:
             stream.on_headers = partial(setattr, controller, "response_metadata")
         if self._scope is not None:
-            self._scope.on_cancel(self._abort, sends=stream.streams != RESPONSE_STREAM)
+            self._scope.on_cancel(self._abort, sends=stream._streams_ != RESPONSE_STREAM)
         self.future = start_future(options, payload, stream)
-        stream.on_end.append(self._on_stream_end)
+        stream._on_end_.append(self._on_stream_end)
         if stream.closed:  # perhaps before the hook was there
             self._on_stream_end(None)
         self.future.add_done_callback(self._on_done)
@@ -64,19 +64,19 @@ class _Offer:
         """End the stream of a handler whose own call was cancelled, so that it stops waiting."""
         text = f"inherited from the call that the handler serves: {reason.text}"
         self._stream.aborted = True
-        self._stream.end(RpcError(reason.code, text))
+        self._stream._end_(RpcError(reason.code, text))
 
     def _on_stream_end(self, _: object) -> None:
         if self._scope is not None:
             self._scope.forget(self._abort)
         # A raw stream that its server ends at once must not cancel the call that has opened it.
-        if any(self._stream.streams) or not self._stream.connected:
+        if any(self._stream._streams_) or not self._stream.connected:
             self.future.cancel()
 
     def _on_done(self, done: Completion[Any]) -> None:
         error = done.exception()
-        if error is not None or self._stream.streams != UNARY:
-            self._stream.end(error if isinstance(error, RpcError) else None)
+        if error is not None or self._stream._streams_ != UNARY:
+            self._stream._end_(error if isinstance(error, RpcError) else None)
 
 
 class Exchange:
@@ -97,8 +97,8 @@ class Exchange:
         self.options = options
         self.call = new_call(options, request)
         self.ended: Completion[Any] = Completion()
-        self.ended.on_cancel = self.cancel
-        self.stream.on_end.append(self._on_stream_end)
+        self.ended._on_cancel_ = self.cancel
+        self.stream._on_end_.append(self._on_stream_end)
 
     def begin(self, outcome: Completion[Any]) -> None:
         """Pass the call through the interceptors to `start`; `outcome` gets what they return."""
@@ -109,7 +109,7 @@ class Exchange:
         """Send the request that opens the stream; return `ended`."""
         if not self.ended.done():
             offer = offer_stream(self.stream, options, payload)
-            if not self.stream.streams.responses:
+            if not self.stream._streams_.responses:
                 offer.add_done_callback(self._on_response)
         return self.ended
 
@@ -157,25 +157,25 @@ class Exchange:
 
     def finish(self, error: BaseException | None) -> None:
         """End the call, at the server too if it runs there. The first reason counts."""
-        self.ended.settle(None, error)
-        self.stream.end(cancel_error(), drop=True)
+        self.ended._settle_(None, error)
+        self.stream._end_(cancel_error(), drop=True)
 
     def cancel(self, _: object = None) -> bool:
         """Cancel the call; return False if it has ended otherwise."""
-        if not self.ended.is_orphaned():
+        if not self.ended._is_orphaned_():
             self.finish(cancel_error())
         return self.ended.cancelled()
 
     def _on_stream_end(self, error: RpcError | None) -> None:
-        if error is not None and not self.stream.streams.responses:
-            self.ended.settle(None, error)
+        if error is not None and not self.stream._streams_.responses:
+            self.ended._settle_(None, error)
 
     def _on_response(self, offer: Completion[Any]) -> None:
         error = offer.exception()
         if error is None:
-            self.ended.settle(offer.result(), None)
+            self.ended._settle_(offer.result(), None)
         else:
-            self.ended.settle(None, error)
+            self.ended._settle_(None, error)
 
 
 def start_upload(exchange: Exchange, requests: Iterable[Any], here: bool) -> CallFuture[Any]:
@@ -196,7 +196,7 @@ class StreamHandle:
     """What the program holds of a streaming call. Dropping it cancels the call."""
 
     def __init__(self, exchange: Exchange, requests: object) -> None:
-        self.exchange = exchange
+        self._exchange_ = exchange
         exchange.stream.takes_turns = requests is None
 
     def cancel(self) -> bool:
@@ -204,14 +204,14 @@ class StreamHandle:
 
         It is thread-safe.
         """
-        return self.exchange.cancel()
+        return self._exchange_.cancel()
 
     def __del__(self) -> None:
-        if not (self.exchange.ended.done() or self.exchange.ended.is_orphaned()):
+        if not (self._exchange_.ended.done() or self._exchange_.ended._is_orphaned_()):
             # On a thread of its own: the last reference may be dropped under any lock.
             with contextlib.suppress(RuntimeError):
                 threading.Thread(
-                    target=self.exchange.cancel, name="libevrpc-drop", daemon=True
+                    target=self._exchange_.cancel, name="libevrpc-drop", daemon=True
                 ).start()
 
 
@@ -236,7 +236,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
             RpcError: the call has ended.
         """
         try:
-            self.exchange.stream.send(self.exchange.encode(request))
+            self._exchange_.stream.send(self._exchange_.encode(request))
         except RpcError:
             if self._outcome.done():
                 self._outcome.result()  # such as the refusal of an interceptor
@@ -250,17 +250,17 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
         Raises:
             TimeoutError: nothing has arrived within `timeout_s`; the call continues.
         """
-        return self.exchange.stream.initial_metadata(timeout_s)
+        return self._exchange_.stream.initial_metadata(timeout_s)
 
     def done_sending(self) -> None:
         """End the stream of requests. Responses continue to arrive."""
-        self.exchange.stream.half_close()
+        self._exchange_.stream.half_close()
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Response:
-        exchange = self.exchange
+        exchange = self._exchange_
         try:
             if (data := exchange.stream.receive()) is not None:
                 response: Response = exchange.decode(data)

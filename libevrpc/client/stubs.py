@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Generic, Never, Protocol, TypedDict, Unpack
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 
+from libevrpc.aliases import also_named
 from libevrpc.client.broadcast import Mode, broadcast
 from libevrpc.client.controller import ClientController, unknown_argument
 from libevrpc.client.drivers import send_oneway
@@ -29,12 +30,12 @@ from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STR
 class StubOwner(Protocol):
     """The client of a stub; see `ClientBase`."""
 
-    client_protocol: ClientProtocol
+    _client_protocol_: ClientProtocol
 
     def stub(self, service: ServiceDescriptor) -> Any:
         """Return the methods of a protobuf service."""
 
-    def call_options(
+    def _call_options_(
         self,
         spec: MethodSpec,
         timeout_s: float | None,
@@ -63,17 +64,18 @@ class CallArguments(StreamArguments, total=False):
     idempotent: bool | None
 
 
+@also_named("options", "spec")
 class MethodBase(Generic[Request, Response]):
     """What the methods of all kinds have in common."""
 
-    __slots__ = ("_descriptor", "client", "spec")
+    __slots__ = ("_client_", "_descriptor", "_spec_")
 
     def __init__(self, client: StubOwner, descriptor: MethodDescriptor) -> None:
-        self.spec = client.client_protocol.protobuf_spec(descriptor)
-        self.client = client
+        self._spec_ = client._client_protocol_.protobuf_spec(descriptor)
+        self._client_ = client
         self._descriptor = descriptor
 
-    def options(
+    def _options_(
         self,
         *,
         timeout_s: float | None = None,
@@ -84,11 +86,11 @@ class MethodBase(Generic[Request, Response]):
         oneway: bool = False,
         **unknown: Never,
     ) -> CallOptions:
-        """Return the options of a call with these keyword arguments. Not for users."""
+        """Return the options of a call with these keyword arguments."""
         if unknown:
-            raise unknown_argument(self.options, unknown)
-        return self.client.call_options(
-            self.spec, timeout_s, controller, key, idempotent, False, metadata, oneway
+            raise unknown_argument(self._options_, unknown)
+        return self._client_._call_options_(
+            self._spec_, timeout_s, controller, key, idempotent, False, metadata, oneway
         )
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -98,7 +100,7 @@ class MethodBase(Generic[Request, Response]):
             UsageError: see `Stub.__reduce__`.
         """
         descriptor = self._descriptor
-        return getattr, (self.client.stub(descriptor.containing_service), descriptor.name)
+        return getattr, (self._client_.stub(descriptor.containing_service), descriptor.name)
 
 
 class StubMethod(MethodBase[Request, Response]):
@@ -138,8 +140,8 @@ class StubMethod(MethodBase[Request, Response]):
         """
         if unknown:
             raise unknown_argument(self.__call__, unknown)
-        options = self.client.call_options(
-            self.spec, timeout_s, controller, key, idempotent, True, metadata
+        options = self._client_._call_options_(
+            self._spec_, timeout_s, controller, key, idempotent, True, metadata
         )
         return run(options, request)  # type: ignore[no-any-return]
 
@@ -161,8 +163,8 @@ class StubMethod(MethodBase[Request, Response]):
         """
         if unknown:
             raise unknown_argument(self.future, unknown)
-        options = self.client.call_options(
-            self.spec, timeout_s, controller, key, idempotent, False, metadata
+        options = self._client_._call_options_(
+            self._spec_, timeout_s, controller, key, idempotent, False, metadata
         )
         return start(options, request)
 
@@ -185,8 +187,8 @@ class StubMethod(MethodBase[Request, Response]):
         """
         if unknown:
             raise unknown_argument(self.oneway, unknown)
-        options = self.client.call_options(
-            self.spec, timeout_s, controller, key, None, True, metadata, oneway=True
+        options = self._client_._call_options_(
+            self._spec_, timeout_s, controller, key, None, True, metadata, oneway=True
         )
         run(options, request, send_oneway)
 
@@ -210,8 +212,8 @@ class StubMethod(MethodBase[Request, Response]):
         """
         if unknown:
             raise unknown_argument(self.broadcast, unknown)
-        options = self.client.call_options(
-            self.spec, timeout_s, controller, key, idempotent, True, metadata
+        options = self._client_._call_options_(
+            self._spec_, timeout_s, controller, key, idempotent, True, metadata
         )
         found: dict[str, Any] = run(options, request, partial(broadcast, mode))
         return found
@@ -224,7 +226,7 @@ class ServerStreamingMethod(MethodBase[Request, Response]):
         self, request: Request, **options: Unpack[StreamArguments]
     ) -> StreamCall[Request, Response]:
         """Start the call, and return an iterator of its responses."""
-        return StreamCall(Exchange(self.options(**options), request))
+        return StreamCall(Exchange(self._options_(**options), request))
 
 
 class ClientStreamingMethod(MethodBase[Request, Response]):
@@ -252,7 +254,7 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
     def _start(
         self, requests: Iterable[Request], here: bool, options: StreamArguments
     ) -> CallFuture[Response]:
-        return start_upload(Exchange(self.options(**options), None, requests), requests, here)
+        return start_upload(Exchange(self._options_(**options), None, requests), requests, here)
 
 
 class BidiStreamingMethod(MethodBase[Request, Response]):
@@ -265,7 +267,7 @@ class BidiStreamingMethod(MethodBase[Request, Response]):
 
         Another thread sends `requests`. If you omit them, use `StreamCall.send`.
         """
-        return StreamCall(Exchange(self.options(**options), None, requests), requests)
+        return StreamCall(Exchange(self._options_(**options), None, requests), requests)
 
 
 class Stub:
@@ -275,7 +277,7 @@ class Stub:
     `ClientStreamingMethod` or `BidiStreamingMethod`.
     """
 
-    METHOD_CLASSES: ClassVar[Mapping[Streams, type[MethodBase]]] = {
+    _method_classes_: ClassVar[Mapping[Streams, type[MethodBase]]] = {
         UNARY: StubMethod,
         RESPONSE_STREAM: ServerStreamingMethod,
         REQUEST_STREAM: ClientStreamingMethod,
@@ -294,7 +296,7 @@ class Stub:
         self._methods: dict[str, MethodBase] = {}
         for method in descriptor.methods:
             streams = Streams(method.client_streaming, method.server_streaming)
-            self._methods[method.name] = self.METHOD_CLASSES[streams](client, method)
+            self._methods[method.name] = self._method_classes_[streams](client, method)
         # `stub.import` is a syntax error: such a method can be written `stub.import_` too
         spelled = {f"{name}_": each for name, each in self._methods.items() if iskeyword(name)}
         self.__dict__.update(spelled | self._methods)

@@ -52,12 +52,12 @@ class Settings(_WithOrigins):
         """Return ``file:line`` of each setting whose value is from an ini file."""
         return getattr(self, "_places", {})
 
-    def given_names(self) -> frozenset[str]:
-        """Return the settings that an argument, a variable or a file has set. Not for users."""
+    def _given_names_(self) -> frozenset[str]:
+        """Return the settings that an argument, a variable or a file has set."""
         return getattr(self, "_given", frozenset())
 
-    def note_origins(self, given_names: Iterable[str], places: Mapping[str, str]) -> Self:
-        """Set what `given_names` and `places` return, and return this object. Not for users."""
+    def _note_origins_(self, given_names: Iterable[str], places: Mapping[str, str]) -> Self:
+        """Set what `_given_names_` and `places` return, and return this object."""
         object.__setattr__(self, "_given", frozenset(given_names))
         object.__setattr__(self, "_places", places)
         return self
@@ -68,10 +68,10 @@ class Settings(_WithOrigins):
             if value is not each.default:
                 complaint = each.metadata["rule"].complaint(value)
                 require(complaint is None, f"{name} = {value}: {complaint}", name)
-        self.check_together()
+        self._check_together_()
 
-    def check_together(self) -> None:
-        """Raise ConfigError if values that are valid alone contradict each other. Not for users."""
+    def _check_together_(self) -> None:
+        """Raise ConfigError if values that are valid alone contradict each other."""
 
 
 _rules_by_kind: dict[type[Settings], Mapping[str, Rule]] = {}

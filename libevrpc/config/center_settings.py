@@ -115,8 +115,8 @@ class CenterSettings(Settings):
     )
     probe_listen: str = rules.probe_listen("center")
 
-    def check_together(self) -> None:
-        """See `Settings.check_together`. Not for users."""
+    def _check_together_(self) -> None:
+        """See `Settings._check_together_`."""
         require(
             2 * self.heartbeat_s <= self.lease_s,
             f"heartbeat_s = {self.heartbeat_s}: must be at most half of lease_s"

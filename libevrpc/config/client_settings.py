@@ -185,8 +185,8 @@ class ClientSettings(Settings):
     decoded_bytes_max: int = rules.decoded_bytes()
     edition: str = rules.edition()
 
-    def check_together(self) -> None:
-        """See `Settings.check_together`. Not for users."""
+    def _check_together_(self) -> None:
+        """See `Settings._check_together_`."""
         for low, high in (
             ("set_aside_min_s", "set_aside_max_s"),
             ("pull_min_s", "pull_max_s"),

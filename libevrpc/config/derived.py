@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 def requested_keep_bytes(settings: ServerSettings | ClientSettings) -> int | None:
     """Return `keep_freed_bytes` if the user has set it, even to its default; otherwise None."""
-    if "keep_freed_bytes" in settings.given_names():
+    if "keep_freed_bytes" in settings._given_names_():
         return settings.keep_freed_bytes
     return None
 
@@ -22,7 +22,7 @@ def requested_keep_bytes(settings: ServerSettings | ClientSettings) -> int | Non
 def is_set_by_user(settings: Settings, name: str) -> bool:
     """Return True if a setting was given, even its default, or has another value."""
     default = next(each.default for each in dataclasses.fields(settings) if each.name == name)
-    return name in settings.given_names() or getattr(settings, name) != default
+    return name in settings._given_names_() or getattr(settings, name) != default
 
 
 def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:

@@ -98,7 +98,7 @@ def load_settings(
 @lru_cache(_SETTINGS_KEPT_MAX)
 def _made(kind: type[Settings], values: Pairs, places: Pairs) -> Settings:
     given = dict(values)
-    return kind(**_edition_defaults(kind, given) | given).note_origins(given, dict(places))
+    return kind(**_edition_defaults(kind, given) | given)._note_origins_(given, dict(places))
 
 
 def _edition_defaults(kind: type[Settings], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -265,14 +265,14 @@ def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySetti
     """
     given = _from_arguments(type(settings), arguments)
     places = {name: place for name, place in settings.places().items() if name not in given}
-    names = settings.given_names().union(given)
+    names = settings._given_names_().union(given)
     copy = _replaced(settings, tuple(given.items()), names, tuple(places.items()))
     return cast(AnySettings, copy)
 
 
 @lru_cache(_SETTINGS_KEPT_MAX)
 def _replaced(settings: Settings, values: Pairs, names: frozenset[str], places: Pairs) -> Settings:
-    return dataclasses.replace(settings, **dict(values)).note_origins(names, dict(places))
+    return dataclasses.replace(settings, **dict(values))._note_origins_(names, dict(places))
 
 
 def _from_environ(kind: type[Settings], environ: Mapping[str, str]) -> dict[str, object]:

@@ -270,8 +270,8 @@ class ServerSettings(Settings):
         0,
     )
 
-    def check_together(self) -> None:
-        """See `Settings.check_together`. Not for users."""
+    def _check_together_(self) -> None:
+        """See `Settings._check_together_`."""
         require(bool(self.listen), "listen: at least one address", "listen")
         for origin in self.cors_origins:
             text = f"cors_origins: {origin!r} is no origin; write one as https://app.example.com"

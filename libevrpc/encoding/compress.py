@@ -123,9 +123,9 @@ def _window_bits(kind: int) -> int:
 
 
 def _bad(text: str) -> RpcError:
-    return RpcError.from_errno(Errno.BAD_REQUEST, text).over_grpc(StatusCode.INTERNAL)
+    return RpcError.from_errno(Errno.BAD_REQUEST, text)._over_grpc_(StatusCode.INTERNAL)
 
 
 def _too_long(inflated_bytes_max: int) -> RpcError:
     error = _bad(f"body inflates to over {inflated_bytes_max} bytes, the limit")
-    return error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)
+    return error._over_grpc_(StatusCode.RESOURCE_EXHAUSTED)

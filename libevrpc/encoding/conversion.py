@@ -192,22 +192,22 @@ def _is_marked_choice(hint: Any) -> bool:
 
 def _hint_for(schema: Schema) -> Any:
     """Return the hint of a schema, which programs may pass in its place."""
-    key, elem = (_hint_for(each) if each else Any for each in (schema.key, schema.elem))
-    match schema.kind:
+    key, elem = (_hint_for(each) if each else Any for each in (schema._key_, schema._elem_))
+    match schema._kind_:
         case Kind.POINTER:
             return elem | None
         case Kind.SLICE:
             return (
                 GenericAlias(list, elem)
-                if schema.make is list
+                if schema._make_ is list
                 else GenericAlias(tuple, (elem, ...))
             )
         case Kind.ARRAY:
-            return GenericAlias(tuple, (elem,) * schema.length)
+            return GenericAlias(tuple, (elem,) * schema._length_)
         case Kind.MAP:
             return GenericAlias(dict, (key, elem))
-    special = {Kind.STRUCT: schema.make, Kind.UINT: Uint, Kind.INTERFACE: Any}
-    return special.get(schema.kind) or type(schema.zero())
+    special = {Kind.STRUCT: schema._make_, Kind.UINT: Uint, Kind.INTERFACE: Any}
+    return special.get(schema._kind_) or type(schema._zero_())
 
 
 def _strings_that_fit(kind: type, item: Any) -> tuple[type, ...]:

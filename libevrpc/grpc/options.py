@@ -90,7 +90,7 @@ def too_long(size: int, bytes_max: int, direction: str, errno: Errno | None = No
     text = f"message of {size} bytes, limit {bytes_max} (grpc.max_{direction}_message_length)"
     code = StatusCode.RESOURCE_EXHAUSTED
     error = RpcError(code, text) if errno is None else RpcError.from_errno(errno, text)
-    return error.over_grpc(code)
+    return error._over_grpc_(code)
 
 
 def _text(value: Any) -> Any:

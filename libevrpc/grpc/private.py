@@ -138,7 +138,7 @@ class HandlerStatus:
     code = property(lambda self: self._context.code())
     details = property(lambda self: self._context.details())
     trailing_metadata = property(lambda self: self._context.trailing_metadata())
-    aborted = property(lambda self: self._context.controller.aborted)
+    aborted = property(lambda self: self._context.controller._aborted_)
 
 
 class HasHandlerStatus:
@@ -155,7 +155,7 @@ class HasHandlerStatus:
     @property
     def _rpc_event(self) -> SimpleNamespace:
         context: Any = self
-        details = SimpleNamespace(method=context.method_path().encode())
+        details = SimpleNamespace(method=context._method_path_().encode())
         metadata = context.invocation_metadata()
         return SimpleNamespace(call_details=details, invocation_metadata=metadata)
 

@@ -76,6 +76,9 @@ class Agent(Service):
         config: the path of an ini file. `config/agent.ini` lists every setting.
         **settings: any other setting of that file.
 
+    Attributes:
+        settings: the settings in effect.
+
     Raises:
         ConfigError: a setting is invalid.
     """
@@ -122,8 +125,8 @@ class Agent(Service):
         shuffled = random.sample(servers, len(servers))  # agents with one configuration spread out
         return TcpClient(shuffled, on_open=on_open, role=role, counters=self.counters)
 
-    def open_resources(self, resources: ExitStack) -> None:
-        """See `Service`. Not for users."""
+    def _open_resources_(self, resources: ExitStack) -> None:
+        """See `Service`."""
         if self._reporter is not None:
             resources.callback(self._reporter.stop)  # last, after the final reports
         with self.settings.located("listen"):
@@ -199,7 +202,7 @@ class Agent(Service):
         elif sum(map(len, self._modules)) >= self.settings.modules_max:
             self.counters.fault("too_many_modules", f"{text}; see modules_max")
         else:
-            loop = self._server.loops[peer.loop]
+            loop = self._server._loops_[peer.loop]
             state = self._modules[peer.loop][module] = _ModuleState(module, loop, self.settings)
             loop.call_at(loop.now_s + self.settings.route_wait_s, state.end_wait)
             return state
@@ -207,7 +210,7 @@ class Agent(Service):
 
     def _forget_unused(self, number: int) -> None:
         """Drop modules without hosts that callers no longer ask for, and repeat that."""
-        loop, span_s = self._server.loops[number], self.settings.update_timeout_s
+        loop, span_s = self._server._loops_[number], self.settings.update_timeout_s
         self._modules[number] = {
             module: state
             for module, state in self._modules[number].items()
@@ -297,7 +300,7 @@ class Agent(Service):
 
     def _heartbeat(self, connection: Connection) -> None:
         """Ask for module 0.0, since the protocol has no ping; leave a silent route service."""
-        loop, timeout_s = self._routes.loops[0], self.settings.routes_timeout_s
+        loop, timeout_s = self._routes._loops_[0], self.settings.routes_timeout_s
         if connection is not self._routes.connection:
             return
         if self._unanswered >= HEARTBEATS:

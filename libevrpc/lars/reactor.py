@@ -79,7 +79,7 @@ class _Reactor(Service, Generic[AnyPeer]):
         super().__init__(counters)
         if not 1 <= loops <= LOOPS_MAX:
             raise ConfigError(f"{loops} threads or ports: must be 1 to {LOOPS_MAX}")
-        self.loops: list[EventLoop] = []
+        self._loops_: list[EventLoop] = []
         self._messages = [0] * loops
         self._handlers: dict[int, Callable[[AnyPeer, bytes], object]] = {}
 
@@ -100,18 +100,15 @@ class _Reactor(Service, Generic[AnyPeer]):
         """
         if loop is not None and not 0 <= loop < len(self._messages):
             raise UsageError(f"loop {loop}: must be 0 to {len(self._messages) - 1}")
-        chosen = [each for each in enumerate(self.loops) if loop in (None, each[0])]
+        chosen = [each for each in enumerate(self._loops_) if loop in (None, each[0])]
         return sum(each.post(partial(Context().run, task, number)) for number, each in chosen) > 0
 
     def statistics(self) -> Counter[str]:
         """Return the counters by name. A missing counter reads as 0. It is thread-safe."""
         return super().statistics() + Counter(messages=sum(self._messages))
 
-    def dispatch(self, peer: AnyPeer, message_id: int, body: bytes) -> None:
-        """Run the handler of a message; for the connections and ports of this object.
-
-        Not for users.
-        """
+    def _dispatch_(self, peer: AnyPeer, message_id: int, body: bytes) -> None:
+        """Run the handler of a message; for the connections and ports of this object."""
         self._messages[peer.loop] += 1
         handler = self._handlers.get(message_id)
         if handler is None:
@@ -129,7 +126,16 @@ class _Reactor(Service, Generic[AnyPeer]):
             loop = EventLoop(f"libevrpc-lars-{number}")
             resources.callback(loop.stop, JOIN_S)
             loop.start()
-            self.loops.append(loop)
+            self._loops_.append(loop)
+
+
+class _Owner:
+    """The `TransportOwner` of a `Connection`, whose methods must not have these public names."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.on_bytes = connection._on_bytes_
+        self.on_eof = connection._on_eof_
+        self.on_shut = connection._on_shut_
 
 
 class Connection:
@@ -155,13 +161,13 @@ class Connection:
         self._decoder = codec.StreamDecoder()
         self._transport = Transport(
             sock,
-            owner.reactor.loops[self.loop],
+            owner.reactor._loops_[self.loop],
             peer=address,
             unsent_bytes_max=UNSENT_BYTES_MAX,
             unsent_pause_bytes=pause_bytes,
         )
         self._corked = self._transport.loop.poller.corked
-        self._transport.start(self)
+        self._transport.start(_Owner(self))
 
     @property
     def unsent_bytes(self) -> int:
@@ -189,8 +195,8 @@ class Connection:
         """Close the connection, and drop `unsent_bytes`. It is thread-safe."""
         self._transport.close(reason)
 
-    def on_bytes(self, data: bytes) -> None:
-        """See `TransportOwner`. Not for users."""
+    def _on_bytes_(self, data: bytes) -> None:
+        """See `TransportOwner`."""
         reactor, transport = self._reactor, self._transport
         transport.corked = True
         self._corked.append(transport)
@@ -198,23 +204,23 @@ class Connection:
         if 0 <= (size := len(data) - HEADER_BYTES) <= BODY_BYTES_MAX and not self._decoder.rest:
             message_id, length = unpack_header(data)
             if length == size and not transport.closed:
-                reactor.dispatch(self, message_id, data[HEADER_BYTES:])
+                reactor._dispatch_(self, message_id, data[HEADER_BYTES:])
                 return
         try:
             for message_id, body in self._decoder.receive_data(data):
                 if transport.closed:
                     return
-                reactor.dispatch(self, message_id, body)
+                reactor._dispatch_(self, message_id, body)
         except ProtocolError as exc:
             reactor.counters.fault("bad_length", f"{self.address}: {exc}")
             self.close(str(exc))
 
-    def on_eof(self) -> None:
-        """See `TransportOwner`. Not for users."""
+    def _on_eof_(self) -> None:
+        """See `TransportOwner`."""
         self.close("closed by the peer")
 
-    def on_shut(self, reason: str) -> None:
-        """See `TransportOwner`. Not for users."""
+    def _on_shut_(self, reason: str) -> None:
+        """See `TransportOwner`."""
         self.close_reason = reason
         self._transport.release()
         self._owner.remove(self)
@@ -238,7 +244,7 @@ class _TcpLoop:
         self._on_close = on_close
 
     def add_connection(self, sock: socket.socket, peer: str) -> bool:
-        return self.reactor.loops[self.number].post(
+        return self.reactor._loops_[self.number].post(
             lambda: self.add(Connection(self, sock, peer, UNSENT_PAUSE_BYTES))
         )
 
@@ -304,8 +310,8 @@ class TcpServer(_Reactor[Connection]):
         count = sum(len(each.connections) for each in self._pool)
         return super().statistics() + Counter(connections=count)
 
-    def open_resources(self, resources: ExitStack) -> None:
-        """See `Service`. Not for users."""
+    def _open_resources_(self, resources: ExitStack) -> None:
+        """See `Service`."""
 
         def check(sock: socket.socket, endpoint: Endpoint) -> None:
             check_security(endpoint.address, sock.getsockname()[0], self._security)
@@ -359,11 +365,11 @@ class TcpClient(_Reactor[Connection]):
         connection = self.connection
         return connection is not None and connection.send(message_id, body)
 
-    def open_resources(self, resources: ExitStack) -> None:
-        """See `Service`. Not for users."""
+    def _open_resources_(self, resources: ExitStack) -> None:
+        """See `Service`."""
         self._start_loops(resources)
-        resources.callback(self.loops[0].post, self._end)
-        self.loops[0].post(self._dial)
+        resources.callback(self._loops_[0].post, self._end)
+        self._loops_[0].post(self._dial)
 
     def _end(self) -> None:
         if self._dialer is not None:
@@ -371,8 +377,8 @@ class TcpClient(_Reactor[Connection]):
         self._tcp_loop.close_all()
 
     def _dial(self) -> None:
-        if not self.stop_begun.is_set():
-            self._dialer = LoopDialer(self._endpoints[0], DIAL_TIMES, self.loops[0])
+        if not self._stop_begun_.is_set():
+            self._dialer = LoopDialer(self._endpoints[0], DIAL_TIMES, self._loops_[0])
             self._dialer.connect(self._dialled)
 
     def _dialled(self, outcome: Outcome) -> None:
@@ -380,7 +386,7 @@ class TcpClient(_Reactor[Connection]):
             self._try_next(str(outcome.strerror))
             return
         # It always reads: if both ends paused for their unsent bytes, neither would go on.
-        address, loop = self._endpoints[0].address, self.loops[0]
+        address, loop = self._endpoints[0].address, self._loops_[0]
         self.connection = made = Connection(self._tcp_loop, outcome, address, UNSENT_BYTES_MAX)
         loop.call_at(loop.now_s + STABLE_S, partial(self._lasted, made))
         self._tcp_loop.add(made)
@@ -392,13 +398,13 @@ class TcpClient(_Reactor[Connection]):
 
     def _closed(self, connection: Connection) -> None:
         self.connection = None
-        if not self.stop_begun.is_set():
+        if not self._stop_begun_.is_set():
             self._try_next(connection.close_reason)
         if self._on_close is not None:
             self._on_close(connection)
 
     def _try_next(self, reason: str) -> None:
-        failed, loop = self._endpoints.pop(0), self.loops[0]
+        failed, loop = self._endpoints.pop(0), self._loops_[0]
         self._endpoints.append(failed)
         if self._backoff.failures < len(self._endpoints):
             log.warning("%s %s: %s; trying again", self._role, failed, reason)
@@ -428,8 +434,8 @@ class UdpServer(_Reactor[Peer]):
         self._endpoint = Endpoint(*udp_address(listen, ports, listening=True))
         check_security(listen, self._endpoint.host, security)
 
-    def open_resources(self, resources: ExitStack) -> None:
-        """See `Service`. Not for users."""
+    def _open_resources_(self, resources: ExitStack) -> None:
+        """See `Service`."""
         tries = 1 if self._endpoint.port else FREE_PORTS_TRIED_MAX
         for _ in range(tries - 1):
             with contextlib.suppress(ConfigError):  # a port after the free one is taken
@@ -439,7 +445,7 @@ class UdpServer(_Reactor[Peer]):
             sockets = self._bind(resources)
         self.address = format_address(*sockets[0].getsockname())
         self._start_loops(resources)
-        for number, (loop, sock) in enumerate(zip(self.loops, sockets, strict=True)):
+        for number, (loop, sock) in enumerate(zip(self._loops_, sockets, strict=True)):
             loop.post(partial(loop.watch, sock.fileno(), READ, _UdpPort(self, number, sock)))
 
     def _bind(self, resources: ExitStack) -> list[socket.socket]:
@@ -480,7 +486,7 @@ class _UdpPort:
             except ProtocolError as exc:
                 server.counters.fault("bad_length", f"{format_address(*sender)}: {exc}")
             else:
-                server.dispatch(_UdpPeer(sock, sender, self._number), message_id, body)
+                server._dispatch_(_UdpPeer(sock, sender, self._number), message_id, body)
 
     def on_writable(self) -> None:
         """Do nothing: datagrams are never queued."""

@@ -87,6 +87,9 @@ class Reporter(Service):
         config: the path of an ini file. `config/reporter.ini` lists every setting.
         **settings: any other setting of that file.
 
+    Attributes:
+        settings: the settings in effect.
+
     Raises:
         ConfigError: a setting is invalid, or a library is missing.
     """
@@ -109,8 +112,8 @@ class Reporter(Service):
         """Return the counters by name. A missing counter reads as 0. It is thread-safe."""
         return self._server.statistics() + Counter(queued_rows=sum(map(len, self._queues)))
 
-    def open_resources(self, resources: ExitStack) -> None:
-        """See `Service`. Not for users."""
+    def _open_resources_(self, resources: ExitStack) -> None:
+        """See `Service`."""
         resources.callback(self._database.close)
         resources.callback(self._count_unwritten)
         for queue in self._queues:
@@ -118,7 +121,7 @@ class Reporter(Service):
         resources.callback(self._received_all.set)
         with self.settings.located("listen"):
             self.address = resources.enter_context(self._server).address
-        self._server.loops[0].post(self._end_window)
+        self._server._loops_[0].post(self._end_window)
         log.info("reports go to %s", self._database.name)
 
     def _count_unwritten(self) -> None:
@@ -153,7 +156,7 @@ class Reporter(Service):
         for line in self._alerts.end_window():
             log.warning("alert: %s", line)
             self.counters.add("alerts")
-        loop = self._server.loops[0]
+        loop = self._server._loops_[0]
         loop.call_at(loop.now_s + self.settings.alert_window_s, self._end_window)
 
     # -- the writers --------------------------------------------------------------------

@@ -54,6 +54,9 @@ class RouteService(Service):
         config: the path of an ini file. `config/routes.ini` lists every setting.
         **settings: any other setting of that file.
 
+    Attributes:
+        settings: the settings in effect.
+
     Raises:
         ConfigError: a setting is invalid, or a library is missing.
     """
@@ -94,8 +97,8 @@ class RouteService(Service):
         modules = set[Module]().union(*self._tables.values())
         return self._server.statistics() + Counter(modules=len(modules))
 
-    def open_resources(self, resources: ExitStack) -> None:
-        """See `Service`. Not for users."""
+    def _open_resources_(self, resources: ExitStack) -> None:
+        """See `Service`."""
         resources.callback(self._database.close)
         start_thread(resources, "libevrpc-routes-sql", self._follow_database)
         for name, registry in self._registries.items():
@@ -114,7 +117,7 @@ class RouteService(Service):
     def _follow_database(self) -> None:
         loaded: tuple[object, int] | None = None
         reload_at_s, bad_rows, failing = 0.0, 0, False
-        while not self.stop_begun.is_set():
+        while not self._stop_begun_.is_set():
             began_s = monotonic_s()
             try:
                 stamp = self._database.stamp()
@@ -139,7 +142,7 @@ class RouteService(Service):
                 if not failing:
                     log.warning("%s; serving the last known routes", exc.text)
                 failing = True
-            self.stop_begun.wait(began_s + self.settings.poll_s - monotonic_s())
+            self._stop_begun_.wait(began_s + self.settings.poll_s - monotonic_s())
 
     def _load_changed(self, after_id: int) -> None:
         """Publish the modules in RouteChange first: a large table takes long to load."""
@@ -178,7 +181,7 @@ class RouteService(Service):
 
     def _follow_registry(self, name: str) -> None:
         reload_at_s = 0.0
-        while not self.stop_begun.wait(REGISTRY_CHECK_S):
+        while not self._stop_begun_.wait(REGISTRY_CHECK_S):
             if due := monotonic_s() >= reload_at_s:
                 reload_at_s = monotonic_s() + self.settings.reload_s
             table = self._registries[name].routes(resolve_again=due)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Self
 
+from libevrpc.aliases import also_named
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.listener import is_loopback
@@ -48,6 +49,7 @@ class Counters:
             return self._counts.copy()
 
 
+@also_named("open_resources", "stop_begun")
 class Service(ABC):
     """Runs on threads of its own between `start` and `stop`, or within a `with` block.
 
@@ -60,8 +62,9 @@ class Service(ABC):
 
     def __init__(self, counters: Counters | None = None) -> None:
         self.counters = counters or Counters()
+        """The counters, which you can pass to another server or client to share them."""
         self._resources: ExitStack | None = None
-        self.stop_begun = InterruptibleEvent()
+        self._stop_begun_ = InterruptibleEvent()
 
     def start(self) -> Self:
         """Start on background threads, unless already running.
@@ -70,12 +73,12 @@ class Service(ABC):
             ConfigError: the address cannot be used.
             UsageError: this object has been stopped and cannot be restarted.
         """
-        if self.stop_begun.is_set():
+        if self._stop_begun_.is_set():
             raise UsageError(f"this {type(self).__name__} was stopped; make a new one")
         if self._resources is None:
             self._resources = ExitStack()
             try:
-                self.open_resources(self._resources)
+                self._open_resources_(self._resources)
             except BaseException:
                 self.stop()
                 raise
@@ -89,7 +92,7 @@ class Service(ABC):
         """
         if on_any_loop():
             raise UsageError("stop() waits for the loops: call it on another thread")
-        self.stop_begun.set()
+        self._stop_begun_.set()
         if self._resources is not None:
             self._resources.close()
 
@@ -100,7 +103,7 @@ class Service(ABC):
         """
         with StopSignals(lambda: None) as signals, self:
             on_start()
-            signals.wait(self.stop_begun)
+            signals.wait(self._stop_begun_)
 
     def statistics(self) -> Counter[str]:
         """Return the counters by name; one that is missing reads as 0. Any thread."""
@@ -113,8 +116,8 @@ class Service(ABC):
         self.stop()
 
     @abstractmethod
-    def open_resources(self, resources: ExitStack) -> None:
-        """Open sockets and start threads; `stop` closes `resources`. Not for users."""
+    def _open_resources_(self, resources: ExitStack) -> None:
+        """Open sockets and start threads; `stop` closes `resources`."""
 
 
 def start_thread(resources: ExitStack, name: str, work: Callable[[], object]) -> None:

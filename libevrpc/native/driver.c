@@ -168,7 +168,7 @@ static void note_end(PyObject *options, PyObject *call) {
   PyObject *waited = PyFloat_FromDouble(monotonic_s() - number(GET(call, started_s)));
   PyObject *reply = GET(call, reply);
   PyObject *endpoint = GET(call, endpoint);
-  if (controller != Py_None) DO(note_end, controller, reply, endpoint, zero, waited);
+  if (controller != Py_None) DO(_note_end_, controller, reply, endpoint, zero, waited);
   else if (!PyErr_Occurred()) PUT(options, end, PyTuple_Pack(4, reply, endpoint, zero, waited));
   Py_XDECREF(waited);
 }
@@ -321,7 +321,7 @@ static PyObject *default_options(PyObject *client, PyObject *spec) {
   if (PyErr_Occurred() || PyContextVar_Get(variable, NULL, &scope)) return NULL;
   Py_DECREF(scope);
   if (scope != Py_None) return NULL;
-  PyObject *kept = ATTRIBUTE(client, default_options);
+  PyObject *kept = ATTRIBUTE(client, _default_options_);
   PyObject *timeout = ATTRIBUTE(client, timeout_s);
   PyObject *options = timeout ? PyDict_GetItemWithError(kept, spec) : NULL;
   bool is_current = options && PyFloat_CheckExact(timeout) && number(GET(options, timeout_s)) == number(timeout);
@@ -336,7 +336,7 @@ static bool carries_metadata(PyObject *spec) {
   return drop(ATTRIBUTE(features, metadata));
 }
 
-/* `ClientBase.call_options` for a call that does not wait, and has no option but valid metadata. */
+/* `ClientBase._call_options_` for a call that does not wait, and has no option but valid metadata. */
 PyObject *find_options(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
   bool is_plain = !keywords && (count == 6 || (count == 9 && arguments[6] == Py_False));
   for (size_t index = 2; is_plain && index < 6; index++) is_plain = arguments[index] == Py_None;
@@ -358,9 +358,9 @@ PyObject *call_stub_method(PyObject *reference, PyObject *const *arguments, size
   if (count == 2 && !keywords) {
     PyObject *method = arguments[0];
     PyObject *request = arguments[1];
-    PyObject *spec = GET(method, spec);
+    PyObject *spec = GET(method, _spec_);
     bool is_plain = (PyObject *)Py_TYPE(request) == GET(spec, request_class) && !may_run_a_loop();
-    if (is_plain) options = default_options(GET(method, client), spec);
+    if (is_plain) options = default_options(GET(method, _client_), spec);
     if (options && !IS(GET(options, settings), intercepted)) payload = CALL(SerializeToString, request);
   }
   if (payload) response = call_function(CONSTANT("client.drivers", run_blocking), options, payload);

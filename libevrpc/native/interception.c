@@ -21,13 +21,13 @@ PyObject *init_call(PyObject *reference, PyObject *const *arguments, size_t coun
   SET(call, request, arguments[3]);
   SET(call, metadata, arguments[4]);
   SET(call, deadline_s, arguments[5]);
-  SET(call, holder, arguments[6]);
+  SET(call, _holder_, arguments[6]);
   SET(call, answered, Py_False);
   PUT(call, on_request, PyList_New(0));
   PUT(call, on_response, PyList_New(0));
-  SET(call, stored_response, Py_None);
-  PUT(call, entered, PyList_New(0));
-  SET(call, repeats_left, is_repeatable ? CONSTANT("call.interception", REPEATS_MAX) : zero);
+  SET(call, _stored_response_, Py_None);
+  PUT(call, _entered_, PyList_New(0));
+  SET(call, _repeats_left_, is_repeatable ? CONSTANT("call.interception", REPEATS_MAX) : zero);
   return result_of(Py_None);
 }
 
@@ -44,7 +44,7 @@ static bool is_answered(PyObject *call) { return PyObject_IsTrue(GET(call, answe
 PyObject *enter_chain(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
   bool is_plain = count == 2 && !keywords && IS(arguments[0], never_waits);
   PyObject *call = is_plain ? arguments[1] : NULL;
-  PyObject *entered = GET(call, entered);
+  PyObject *entered = GET(call, _entered_);
   if (!PyList_CheckExact(entered) || PyList_GET_SIZE(entered))
     return PyErr_Occurred() ? NULL : PyObject_Vectorcall(reference, arguments, count, keywords);
   PyObject *chain = arguments[0];
@@ -75,15 +75,15 @@ PyObject *leave_chain(PyObject *reference, PyObject *const *arguments, size_t co
   PyObject *chain = arguments[0];
   PyObject *call = arguments[1];
   PyObject *check = count == 4 ? arguments[3] : Py_None;
-  while (!PyErr_Occurred() && PyList_Size(GET(call, entered)) > 0) {
+  while (!PyErr_Occurred() && PyList_Size(GET(call, _entered_)) > 0) {
     if (check != Py_None) drop(PyObject_CallNoArgs(check));
     if (PyErr_Occurred()) return leave_with_error(reference, chain, call, check);
-    PyObject *made = PySequence_GetItem(GET(call, entered), -1);
+    PyObject *made = PySequence_GetItem(GET(call, _entered_), -1);
     if (!made) return NULL;
     PyObject *again = yields(made) ? call_function(CONSTANT("call.interception", repeat), call, Py_None) : NULL;
     Py_DECREF(made);
     if (again) return again;
-    FINALLY(PySequence_DelItem(GET(call, entered), -1));
+    FINALLY(PySequence_DelItem(GET(call, _entered_), -1));
     if (PyErr_Occurred()) return leave_with_error(reference, chain, call, check);
   }
   return result_of(Py_False);

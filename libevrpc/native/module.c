@@ -215,7 +215,7 @@ static const struct {
     {"Chain.enter", enter_chain},
     {"Chain.leave", leave_chain},
     {"check_metadata", check_metadata},
-    {"ClientBase.call_options", find_options},
+    {"ClientBase._call_options_", find_options},
     {"CoroutineRunner.after_first_steps", after_first_steps},
     {"CoroutineRunner.start_tasks", start_tasks},
     {"LoopDriver.__init__", init_driver},

@@ -27,7 +27,7 @@ _watched: weakref.WeakSet[Forkable] = weakref.WeakSet()
 class Forkable(Protocol):
     """An object that uses threads or connections, which a forked child does not have."""
 
-    def after_fork(self) -> None:
+    def _after_fork_(self) -> None:
         """Begin anew in the child, without touching what the parent still uses."""
 
 
@@ -59,7 +59,7 @@ def release_loop() -> None:
 
 
 def watch_forks(client: Forkable) -> None:
-    """Call `client.after_fork` in every forked child. Any thread; keeps no reference."""
+    """Call `client._after_fork_` in every forked child. Any thread; keeps no reference."""
     with _lock:
         _watched.add(client)
 
@@ -74,7 +74,7 @@ def _in_child() -> None:
     _loop = None
     _users = 0
     for client in list(_watched):
-        client.after_fork()
+        client._after_fork_()
 
 
 system.after_fork(_in_child)

@@ -387,7 +387,7 @@ class Transport(TransportCore):
         self.held.clear()
         self.release()
 
-    after_fork = abandon
+    _after_fork_ = abandon
 
     def reset_at_end(self) -> None:
         """Make the peer's reads fail if the connection ends otherwise than by `finish`. Any thread.

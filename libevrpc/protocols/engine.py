@@ -451,7 +451,7 @@ class RequestExtras:
     Attributes:
         reports_headers: the caller is written for grpcio. Initial metadata becomes a `Headers`
             event, also for a call without a stream; the reply has only the trailing metadata, and
-            its status is the `grpc_code` of an error. Only gRPC has these differences.
+            its status is the `_grpc_code_` of an error. Only gRPC has these differences.
         user_agent: how the caller names itself, where the protocol has a place for that.
     """
 

@@ -86,12 +86,12 @@ class HttpRegistry:
             raise ConfigError(f"expiry = {expiry_s:g}: 0 (never) or up to 604800 seconds")
         if not 1 <= servers_max <= 1_000_000:
             raise ConfigError(f"servers_max = {servers_max}: 1 to 1000000")
-        if server.pages.stopping is None:
+        if server.pages._stopping_ is None:
             raise UsageError(
                 "the registry needs HTTP on its server: pip install 'libevrpc[http]', and"
                 " wires = all or http"
             )
-        self._stopping = server.pages.stopping
+        self._stopping = server.pages._stopping_
         self._lock = threading.Lock()  # requests come on every loop thread of the server
         self._table = ServerTable(expiry_s, servers_max)
         self._sequence_numbers = SequenceNumbers(servers_max)
@@ -143,8 +143,8 @@ class HttpRegistry:
 
     # -- requests, on loop threads ------------------------------------------------------
 
-    def answer(self, request: object, controller: ServerController) -> HttpReply | None:
-        """Answer a request; None: a GET that waits, and is answered later. Not for users.
+    def _answer_(self, request: object, controller: ServerController) -> HttpReply | None:
+        """Answer a request; None: a GET that waits, and is answered later.
 
         Raises:
             RpcError: the request is wrong, or the registry is full.
@@ -326,7 +326,7 @@ class _Service:
         self._registry = registry
 
     def answer(self, request: Any, controller: ServerController) -> HttpReply | None:
-        return self._registry.answer(request, controller)
+        return self._registry._answer_(request, controller)
 
 
 class _File(StateFile):

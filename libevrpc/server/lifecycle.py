@@ -42,7 +42,7 @@ _started_servers: weakref.WeakSet[PublicServer] = weakref.WeakSet()
 def _in_child() -> None:
     """Close the ports and connections of the parent process in a forked child."""
     for server in list(_started_servers):
-        server.after_fork()
+        server._after_fork_()
 
 
 system.after_fork(_in_child)

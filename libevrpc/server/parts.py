@@ -106,7 +106,7 @@ class ServerParts:
         self.own_pages = OwnPages(
             settings, self._read_for_pages, lambda: self.services.offers, watch
         )
-        self.own_pages.pages.metrics.append(self._tls_metrics)
+        self.own_pages.pages._metrics_.append(self._tls_metrics)
         with settings.located():
             self.adapters = factories.adapters(settings.wires, self._adapter_context())
         self.lifecycle = Lifecycle(

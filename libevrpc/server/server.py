@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Self, Unpack
 from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc import gil
+from libevrpc.aliases import also_named
 from libevrpc.call.interception import Interceptor
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.server_settings import ServerSettings
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
+@also_named("part_factories")
 class RpcServer:
     """Serves typed services, protobuf services and plain objects.
 
@@ -106,12 +108,12 @@ class RpcServer:
             self.settings = adjusted(self.settings, {"tls": "required"})
         hooks = Hooks(owners_of_server(lifespan, on_start, on_stop))
         self._parts = ServerParts(
-            self, self.part_factories(), interceptors, ssl_context, ready_check, hooks
+            self, self._part_factories_(), interceptors, ssl_context, ready_check, hooks
         )
         self._threads = self._parts.threads  # The fixtures of 0.2.0's contract suite read this.
 
-    def part_factories(self) -> PartFactories:
-        """Return the functions that make this server's TLS, ports and adapters. Not for users."""
+    def _part_factories_(self) -> PartFactories:
+        """Return the functions that make this server's TLS, ports and adapters."""
         return PartFactories()
 
     # -- services -----------------------------------------------------------------------
@@ -287,11 +289,8 @@ class RpcServer:
         if gil.was_turned_on():
             log.warning(gil.TURNED_ON)
 
-    def after_fork(self) -> None:
-        """Leave the server to the parent process. In a forked child, where it counts as stopped.
-
-        Not for users.
-        """
+    def _after_fork_(self) -> None:
+        """Leave the server to the parent process. In a forked child, where it counts as stopped."""
         self._parts.lifecycle.after_fork()
 
     def wait(self, timeout_s: float | None = None) -> bool:

@@ -101,7 +101,7 @@ class PublicServer(Protocol):
     async def stop_async(self, drain_s: float | None = None) -> None:
         """Stop from a coroutine."""
 
-    def after_fork(self) -> None:
+    def _after_fork_(self) -> None:
         """Leave the server to the parent process."""
 
     async def __aenter__(self) -> object:

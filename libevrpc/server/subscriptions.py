@@ -59,7 +59,7 @@ class Subscriber:
     def send(self, response: bytes) -> None:
         """Send a response, unless the call has ended. It never waits: see `unsent_bytes`."""
         try:  # noqa: SIM105 - `suppress` would cost three calls for each of thousands
-            self._stream.push(response)
+            self._stream._push_(response)
         except RpcError:
             pass
 
@@ -143,7 +143,7 @@ class SubscriptionServer(RpcServer):
         finally:
             resumed.set()
 
-    def part_factories(self) -> PartFactories:
+    def _part_factories_(self) -> PartFactories:
         """Supply a gRPC adapter that can refuse connections, and the TLS that goes with it."""
         return PartFactories(tls=_make_tls, adapters=self._make_adapters)
 

@@ -100,13 +100,13 @@ def peak_to_mean(assigned: Assigned, owners: bytes | None) -> float:
 def measure_even_keys(count: int) -> dict[str, float]:
     """Return the balance of sample keys with `even_keys`, and the cost of one more server."""
     balancer = Balancer(random.Random(1))
-    balancer.spread_keys_evenly()
+    balancer._spread_keys_evenly_()
 
     def list_servers(count: int) -> None:
-        balancer.update(EndpointSet(tuple(map(parse_endpoint, weights_of(range(count))))))
+        balancer._update_(EndpointSet(tuple(map(parse_endpoint, weights_of(range(count))))))
 
     def owners(keys: int) -> list[object]:
-        return [balancer.pick(0.0, b"key %d" % number) for number in range(keys)]
+        return [balancer._pick_(0.0, b"key %d" % number) for number in range(keys)]
 
     def add_server() -> None:
         slots._ring_of.cache_clear()  # noqa: SLF001 - a new list has a new ring

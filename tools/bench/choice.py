@@ -66,16 +66,16 @@ def listed(case: Case, count: int) -> EndpointSet:
 def prepared(name: str, case: Case, count: int, keys: str) -> Balancer:
     """Return a balancer whose servers are in the state of `case`."""
     balancer = balancer_named(name, random.Random(1))
-    balancer.probe_by_calls = False
-    balancer.prefer_tags = ("zone=0",) if case.zones > 1 else ()
+    balancer._probe_by_calls_ = False
+    balancer._prefer_tags_ = ("zone=0",) if case.zones > 1 else ()
     if keys == "even_keys":
-        balancer.spread_keys_evenly()
+        balancer._spread_keys_evenly_()
     servers = listed(case, count)
-    balancer.update(servers)
+    balancer._update_(servers)
     for endpoint in servers.endpoints[: int(case.full * count)] * LIMIT:
-        balancer.started(endpoint, 0.0)
+        balancer._started_(endpoint, 0.0)
     for endpoint in servers.endpoints[: int(case.aside * count)]:
-        balancer.set_aside(endpoint, 0.0)
+        balancer._set_aside_(endpoint, 0.0)
     return balancer
 
 
@@ -88,14 +88,14 @@ def caller(name: str, case: Case, count: int, keys: str) -> Callable[[], None]:
         nonlocal number
         number += 1
         now_s, key = number / 10, None if keys == "no key" else b"%d" % number
-        endpoint = balancer.pick(now_s, key)
+        endpoint = balancer._pick_(now_s, key)
         if endpoint and case.retry:
-            endpoint = balancer.pick(now_s, key, [endpoint])
+            endpoint = balancer._pick_(now_s, key, [endpoint])
         if endpoint is None:
-            balancer.limit_reached()
+            balancer._limit_reached_()
         else:
-            balancer.started(endpoint, now_s)
-            balancer.finished(endpoint, now_s, 0.001, True)
+            balancer._started_(endpoint, now_s)
+            balancer._finished_(endpoint, now_s, 0.001, True)
 
     return call
 
@@ -115,7 +115,7 @@ def main() -> None:
         print(f"{title:16}", *(f"{cost:7.1f}" for cost in costs))
     case, count = CASES["most full"], SIZES[1]
     balancer, servers = prepared(name, case, count, "key"), listed(case, count)
-    print(f"a new list of {count}: {best_us(lambda: balancer.update(servers), 10):.0f} µs")
+    print(f"a new list of {count}: {best_us(lambda: balancer._update_(servers), 10):.0f} µs")
 
 
 if __name__ == "__main__":

@@ -41,6 +41,7 @@ MODULES: dict[str, tuple[str, ...]] = {
 }
 """The public modules and the names that they export. An empty tuple stands for `__all__`."""
 INTERNAL = {
+    "libevrpc.aliases",
     "libevrpc.clock",
     "libevrpc.compat",
     "libevrpc.gil",

@@ -1,6 +1,6 @@
 """An extension of Griffe, the parser behind mkdocstrings: select what the API reference shows.
 
-The docstrings decide. A member appears if it has a docstring that does not say "Not for users".
+The docstrings decide. A member appears if it has a docstring and no leading underscore.
 A constructor appears if the docstring of its class has an `Args` section.
 """
 
@@ -12,7 +12,6 @@ from functools import partial
 
 from griffe import Alias, Class, Extension, Module, NameResolutionError, Object
 
-INTERNAL = "Not for users"
 NAME = re.compile(r"`((?:[A-Z][a-z]|libevrpc\.)[\w.]+)`")
 """A code span that may name something in the reference, such as `RpcClient.call`."""
 
@@ -22,9 +21,7 @@ class ApiMembers(Extension):
         objects = list(walk(pkg))
         select_constructors([each for each in objects if isinstance(each, Class)])
         for each in objects:
-            if INTERNAL in text_of(each):
-                each.docstring = None  # mkdocstrings omits what has no docstring
-            elif each.docstring:
+            if each.docstring:
                 each.docstring.value = NAME.sub(partial(link, each), each.docstring.value)
 
 

@@ -10,6 +10,10 @@ from libevrpc.balancing.slots import SlotTable
 
 
 class Printing(Balancer):
+    def __getattr__(self, name):
+        """Find an internal member under the name that it has in the released package."""
+        return object.__getattribute__(self, name.strip("_"))
+
     def choose(self, ready, now_s):
         print(type(ready).__name__, *(state.endpoint.port for state in ready))
         return super().choose(ready, now_s)
@@ -33,29 +37,29 @@ def listed(rng, count, limits):
 def run(seed):
     rng = random.Random(seed)
     balancer = Printing(random.Random(seed), probe_by_calls=rng.random() < 0.5)
-    balancer.prefer_tags = ("a", "b")[: rng.randrange(3)]
+    balancer._prefer_tags_ = balancer.prefer_tags = ("a", "b")[: rng.randrange(3)]
     count, limits = rng.choice([1, 2, 5, 30]), rng.choice([[0], [0, 1], [1, 2]])
     running, picked = [], []
     for step in range(300):
         now_s, action = step / 100, rng.random()
         if step % 100 == 0:
-            balancer.update(servers := listed(rng, count, limits))
+            balancer._update_(servers := listed(rng, count, limits))
         some = rng.choice(servers.endpoints)
         if action < 0.03:
-            balancer.set_aside(some, now_s)
+            balancer._set_aside_(some, now_s)
         elif action < 0.08:
-            balancer.probed(some, now_s, rng.random() < 0.7)
+            balancer._probed_(some, now_s, rng.random() < 0.7)
         elif action < 0.1:  # a broadcast ignores limits
-            balancer.started(some, now_s)
+            balancer._started_(some, now_s)
             running.append(some)
         elif action < 0.4 and running:
-            balancer.finished(running.pop(rng.randrange(len(running))), now_s, 0.001, True)
+            balancer._finished_(running.pop(rng.randrange(len(running))), now_s, 0.001, True)
         else:
             key = rng.choice([None, b"hot", rng.randbytes(4)])
-            endpoint = balancer.pick(now_s, key, picked[: rng.choice([0, 0, 1, 2, 3])])
-            print(seed, step, endpoint, balancer.limit_reached())
+            endpoint = balancer._pick_(now_s, key, picked[: rng.choice([0, 0, 1, 2, 3])])
+            print(seed, step, endpoint, balancer._limit_reached_())
             if endpoint:
-                balancer.started(endpoint, now_s)
+                balancer._started_(endpoint, now_s)
                 running.append(endpoint)
                 picked.insert(0, endpoint)
 

@@ -21,10 +21,10 @@ def test_an_earlier_list_leaves_no_trace_in_the_backups(even):
     def backups_after(*lists):
         balancer = Balancer(Random(0))
         if even:
-            balancer.spread_keys_evenly()
+            balancer._spread_keys_evenly_()
         for listed in lists:
-            balancer.update(EndpointSet(listed))
-            backups = [balancer.pick(0.0, key, servers[:2]) for key in KEYS]
+            balancer._update_(EndpointSet(listed))
+            backups = [balancer._pick_(0.0, key, servers[:2]) for key in KEYS]
         return backups
 
     assert backups_after(servers[:3], servers) == backups_after(servers)

@@ -29,14 +29,14 @@ ALL = EndpointSet((A, B, C))
 
 def made(name: str, endpoints: EndpointSet = ALL, seed: int = 7) -> Balancer:
     balancer = balancer_named(name, random.Random(seed))
-    balancer.update(endpoints)
+    balancer._update_(endpoints)
     return balancer
 
 
 def picked(balancer: Balancer, count: int = 1000, now_s: float = 0.0) -> Counter[str]:
     hosts: Counter[str] = Counter()
     for _ in range(count):
-        endpoint = balancer.pick(now_s)
+        endpoint = balancer._pick_(now_s)
         assert endpoint is not None
         hosts[endpoint.host] += 1
     return hosts
@@ -55,19 +55,19 @@ def test_equal_idle_endpoints_share_alike(name: str) -> None:
 @pytest.mark.parametrize("name", BALANCERS)
 def test_no_endpoint_gives_none_and_one_is_always_it(name: str) -> None:
     balancer = balancer_named(name, random.Random(1))
-    assert balancer.pick(0.0) is None
-    assert balancer.pick(0.0, b"k") is None
-    balancer.update(EndpointSet((A,)))
-    assert balancer.pick(0.0) == balancer.pick(0.0, b"k") == A
-    assert balancer.pick(0.0, None, (A,)) is None
-    assert balancer.pick(0.0, b"k", (A,)) is None
+    assert balancer._pick_(0.0) is None
+    assert balancer._pick_(0.0, b"k") is None
+    balancer._update_(EndpointSet((A,)))
+    assert balancer._pick_(0.0) == balancer._pick_(0.0, b"k") == A
+    assert balancer._pick_(0.0, None, (A,)) is None
+    assert balancer._pick_(0.0, b"k", (A,)) is None
 
 
 @pytest.mark.parametrize("name", BALANCERS)
 def test_a_retry_goes_elsewhere(name: str) -> None:
     balancer = made(name)
-    assert {balancer.pick(0.0, None, (A, B)) for _ in range(9)} == {C}
-    assert {balancer.pick(0.0, None, [Endpoint("a", 1, weight=9.0)]) for _ in range(99)} <= {B, C}
+    assert {balancer._pick_(0.0, None, (A, B)) for _ in range(9)} == {C}
+    assert {balancer._pick_(0.0, None, [Endpoint("a", 1, weight=9.0)]) for _ in range(99)} <= {B, C}
 
 
 @pytest.mark.parametrize("name", ["p2c", "weighted", "vnode"])
@@ -88,7 +88,7 @@ def test_p2c_draws_by_weight_among_many() -> None:
 def test_smooth_weighted_turns_are_spread_not_bunched() -> None:
     balancer = made("weighted", EndpointSet((Endpoint("a", 1, weight=3.0), B)))
     turns = "".join(
-        str(endpoint.host) for endpoint in (balancer.pick(0.0) for _ in range(40)) if endpoint
+        str(endpoint.host) for endpoint in (balancer._pick_(0.0) for _ in range(40)) if endpoint
     )
     assert (turns.count("a"), turns.count("b")) == (30, 10)
     assert "aaaaa" not in turns
@@ -98,26 +98,26 @@ def test_smooth_weighted_turns_are_spread_not_bunched() -> None:
 def test_weighted_keeps_turns_over_an_update_and_welcomes_the_new() -> None:
     balancer = made("weighted", EndpointSet((A, B)))
     picked(balancer, 1000)
-    balancer.update(ALL)
+    balancer._update_(ALL)
     hosts = picked(balancer, 300)
     assert all(99 <= hosts[host] <= 101 for host in "abc")
 
 
 def test_weighted_retry_takes_the_least_busy() -> None:
     balancer = made("weighted")
-    balancer.started(B, 0.0)
-    assert {balancer.pick(0.0, None, (A,)) for _ in range(5)} == {C}
+    balancer._started_(B, 0.0)
+    assert {balancer._pick_(0.0, None, (A,)) for _ in range(5)} == {C}
 
 
 def test_round_robin_takes_turns() -> None:
     balancer = made("round_robin")
-    assert [balancer.pick(0.0) for _ in range(6)] == [A, B, C, A, B, C]
+    assert [balancer._pick_(0.0) for _ in range(6)] == [A, B, C, A, B, C]
 
 
 def test_p2c_prefers_the_less_busy() -> None:
     balancer = made("p2c", EndpointSet((A, B)))
     for _ in range(3):
-        balancer.started(A, 0.0)
+        balancer._started_(A, 0.0)
     assert picked(balancer, 50) == {"b": 50}
 
 
@@ -125,11 +125,11 @@ def test_p2c_avoids_a_much_slower_server_and_tries_it_again_later() -> None:
     balancer = made("p2c", EndpointSet((A, B)))
     for _ in range(30):
         for endpoint, latency_s in ((A, 0.001), (B, 0.1)):
-            balancer.started(endpoint, 0.0)
-            balancer.finished(endpoint, 0.0, latency_s, ok=True)
+            balancer._started_(endpoint, 0.0)
+            balancer._finished_(endpoint, 0.0, latency_s, ok=True)
     for _ in range(500):
-        balancer.started(A, 0.0)
-        balancer.finished(A, 0.0, 0.001, ok=True)
+        balancer._started_(A, 0.0)
+        balancer._finished_(A, 0.0, 0.001, ok=True)
     assert picked(balancer, 50, now_s=0.1) == {"a": 50}
     assert picked(balancer, 200, now_s=60.0)["b"] > 50
 
@@ -137,36 +137,36 @@ def test_p2c_avoids_a_much_slower_server_and_tries_it_again_later() -> None:
 def test_p2c_does_not_prefer_a_hair_of_latency() -> None:
     balancer = made("p2c", EndpointSet((A, B)))
     for endpoint, latency_s in ((A, 0.0010), (B, 0.0013)):
-        balancer.started(endpoint, 0.0)
-        balancer.finished(endpoint, 0.0, latency_s, ok=True)
+        balancer._started_(endpoint, 0.0)
+        balancer._finished_(endpoint, 0.0, latency_s, ok=True)
     assert 400 < picked(balancer, 1000)["b"] < 600
 
 
 def test_latency_peaks_count_at_once_and_fade() -> None:
     balancer = made("p2c")
-    state = balancer.states()[0]
-    state.add_latency(0.001, 0.0)
-    state.add_latency(0.1, 1.0)
+    state = balancer._states_()[0]
+    state._add_latency_(0.001, 0.0)
+    state._add_latency_(0.1, 1.0)
     assert state.latency_s(1.0, 0.001) == 0.1
-    state.add_latency(0.001, 1.1)
+    state._add_latency_(0.001, 1.1)
     assert 0.09 < state.latency_s(1.1, 0.001) < 0.1
     assert state.latency_s(100.0, 0.001) < 0.0011
 
 
 def test_unmeasured_endpoint_counts_as_average() -> None:
-    assert made("p2c").states()[0].latency_s(5.0, 0.02) == 0.02
+    assert made("p2c")._states_()[0].latency_s(5.0, 0.02) == 0.02
 
 
 def test_key_goes_to_the_owner_then_to_its_backups() -> None:
     slots = table(*[1] * 16)
     balancer = made("round_robin", EndpointSet((A, B, C), slots))
     second, third = slots.ranking(slots.slot_of(b"k"))[1:]
-    assert [balancer.pick(0.0, b"k") for _ in range(3)] == [B, B, B]
-    assert balancer.pick(0.0, b"k", (B,)) == second
-    assert balancer.pick(0.0, b"k", (B, second)) == third
-    balancer.set_aside(B, 0.0)
-    assert balancer.pick(0.0, b"k") == second
-    assert balancer.pick(0.2, b"k") == B
+    assert [balancer._pick_(0.0, b"k") for _ in range(3)] == [B, B, B]
+    assert balancer._pick_(0.0, b"k", (B,)) == second
+    assert balancer._pick_(0.0, b"k", (B, second)) == third
+    balancer._set_aside_(B, 0.0)
+    assert balancer._pick_(0.0, b"k") == second
+    assert balancer._pick_(0.2, b"k") == B
 
 
 def test_key_avoids_servers_of_weight_zero_until_no_other_is_left() -> None:
@@ -175,15 +175,15 @@ def test_key_avoids_servers_of_weight_zero_until_no_other_is_left() -> None:
     slots = table(*[1] * 16, members=members)
     balancer = made("p2c", EndpointSet(members, slots))
     stand_in, other = (e for e in slots.ranking(slots.slot_of(b"k")) if e is not draining)
-    assert balancer.pick(0.0, b"k") == stand_in
-    assert balancer.pick(0.0, b"k", (stand_in, other)) == draining
+    assert balancer._pick_(0.0, b"k") == stand_in
+    assert balancer._pick_(0.0, b"k", (stand_in, other)) == draining
 
 
 def test_key_without_assigned_slots_is_hashed_over_the_list() -> None:
     one, two = made("p2c", seed=1), made("random", seed=2)
     keys = [f"key {n}".encode() for n in range(200)]
-    owners = [one.pick(0.0, key) for key in keys]
-    assert owners == [two.pick(0.0, key) for key in keys]
+    owners = [one._pick_(0.0, key) for key in keys]
+    assert owners == [two._pick_(0.0, key) for key in keys]
     assert set(owners) == {A, B, C}
 
 
@@ -191,9 +191,9 @@ def test_vnode_clients_stay_with_their_own_servers_while_these_live() -> None:
     slots = table(0, 1, 2, 0)
     balancer = made("vnode", EndpointSet((A, B, C), slots, (1, 1), (0, 1)))
     assert set(picked(balancer, 50)) == {"a", "b"}
-    balancer.set_aside(A, 0.0)
+    balancer._set_aside_(A, 0.0)
     assert set(picked(balancer, 50)) == {"b"}
-    balancer.set_aside(B, 0.0)
+    balancer._set_aside_(B, 0.0)
     assert set(picked(balancer, 50)) == {"c"}
 
 
@@ -209,111 +209,111 @@ def test_slot_table_with_unlisted_endpoints_is_refused() -> None:
 @pytest.mark.parametrize("name", BALANCERS)
 def test_broken_endpoint_is_set_aside_at_once_and_back_after_a_good_probe(name: str) -> None:
     balancer = made(name)
-    balancer.started(A, 0.0)
-    balancer.set_aside(A, 0.0)
-    balancer.set_aside(A, 0.0)
-    balancer.finished(A, 0.0, 0.0, ok=False)
+    balancer._started_(A, 0.0)
+    balancer._set_aside_(A, 0.0)
+    balancer._set_aside_(A, 0.0)
+    balancer._finished_(A, 0.0, 0.0, ok=False)
     assert "a" not in picked(balancer, 100, 0.05)
-    assert balancer.next_probe_s == 0.1
+    assert balancer._next_probe_s_ == 0.1
     # Exactly one call finds out.
     assert picked(balancer, 100, 0.1)["a"] == 1
-    balancer.started(A, 0.1)
-    balancer.finished(A, 0.2, 0.1, ok=True)
+    balancer._started_(A, 0.1)
+    balancer._finished_(A, 0.2, 0.1, ok=True)
     assert "a" in picked(balancer, 100, 0.2)
 
 
 def test_failed_probe_waits_twice_as_long() -> None:
     balancer = made("p2c")
-    balancer.set_aside(A, 0.0)
-    assert balancer.pick(0.1) == A
-    balancer.finished(A, 0.1, 0.0, ok=False)
-    assert balancer.next_probe_s == pytest.approx(0.3)
+    balancer._set_aside_(A, 0.0)
+    assert balancer._pick_(0.1) == A
+    balancer._finished_(A, 0.1, 0.0, ok=False)
+    assert balancer._next_probe_s_ == pytest.approx(0.3)
 
 
 def test_probe_is_not_given_to_a_call_that_has_just_failed_there() -> None:
     balancer = made("p2c")
-    balancer.set_aside(A, 0.0)
-    assert balancer.pick(0.2, None, (A,)) in (B, C)
+    balancer._set_aside_(A, 0.0)
+    assert balancer._pick_(0.2, None, (A,)) in (B, C)
 
 
 def test_owner_may_probe_outside_of_calls() -> None:
     balancer = P2cBalancer(random.Random(1), probe_by_calls=False)
-    balancer.update(ALL)
-    balancer.set_aside(A, 0.0)
-    assert balancer.claim_probe(0.05) is None
+    balancer._update_(ALL)
+    balancer._set_aside_(A, 0.0)
+    assert balancer._claim_probe_(0.05) is None
     assert "a" not in picked(balancer, 100, 0.2)
-    assert balancer.pick(0.2, b"k") in (B, C)
-    assert balancer.claim_probe(0.2) == A
-    assert balancer.claim_probe(0.2) is None
-    balancer.probed(A, 0.3, ok=False)
+    assert balancer._pick_(0.2, b"k") in (B, C)
+    assert balancer._claim_probe_(0.2) == A
+    assert balancer._claim_probe_(0.2) is None
+    balancer._probed_(A, 0.3, ok=False)
     assert "a" not in picked(balancer, 100, 0.3)
-    balancer.probed(A, 0.4, ok=True)
-    balancer.probed(A, 0.4, ok=True)
+    balancer._probed_(A, 0.4, ok=True)
+    balancer._probed_(A, 0.4, ok=True)
     assert "a" in picked(balancer, 100, 0.4)
 
 
 def test_claimed_probe_without_an_answer_is_due_again() -> None:
     balancer = made("p2c")
-    balancer.set_aside(A, 0.0)
-    assert balancer.claim_probe(0.1) == A
-    assert balancer.claim_probe(1.0) is None
-    assert balancer.claim_probe(1.2) == A
+    balancer._set_aside_(A, 0.0)
+    assert balancer._claim_probe_(0.1) == A
+    assert balancer._claim_probe_(1.0) is None
+    assert balancer._claim_probe_(1.2) == A
 
 
 def test_probe_stolen_by_another_pick_is_not_claimed_twice() -> None:
     balancer = made("p2c")
-    balancer.set_aside(A, 0.0)
-    balancer.update(EndpointSet((B, C)))
-    assert balancer.claim_probe(9.0) is None
+    balancer._set_aside_(A, 0.0)
+    balancer._update_(EndpointSet((B, C)))
+    assert balancer._claim_probe_(9.0) is None
 
 
 def test_with_all_set_aside_the_one_due_soonest_is_tried() -> None:
     balancer = made("p2c")
     for endpoint, now_s in ((B, 0.0), (A, 0.01), (C, 0.02)):
-        balancer.set_aside(endpoint, now_s)
-    assert [balancer.pick(0.03) for _ in range(3)] == [B, A, C]
-    assert balancer.pick(0.03, None, (A, B)) == C
-    assert balancer.pick(0.03, b"k") is not None
+        balancer._set_aside_(endpoint, now_s)
+    assert [balancer._pick_(0.03) for _ in range(3)] == [B, A, C]
+    assert balancer._pick_(0.03, None, (A, B)) == C
+    assert balancer._pick_(0.03, b"k") is not None
 
 
 def test_all_fail_until_one_answers() -> None:
     balancer = made("random")
     for each in (A, B):
-        balancer.finished(each, 0.0, 0.0, ok=False)
-    assert not balancer.all_fail()
-    balancer.set_aside(C, 0.0)
-    assert balancer.all_fail()
-    balancer.finished(A, 0.0, 0.0, ok=True)
-    assert not balancer.all_fail()
+        balancer._finished_(each, 0.0, 0.0, ok=False)
+    assert not balancer._all_fail_()
+    balancer._set_aside_(C, 0.0)
+    assert balancer._all_fail_()
+    balancer._finished_(A, 0.0, 0.0, ok=True)
+    assert not balancer._all_fail_()
 
 
 def test_failing_answers_set_aside_but_never_more_than_half() -> None:
     balancer = made("p2c", EndpointSet((A, B)))
     for endpoint in (A, B):
         for _ in range(50):
-            balancer.started(endpoint, 0.0)
-            balancer.finished(endpoint, 0.0, 0.1, ok=False)
-    assert [state.breaker.closed for state in balancer.states()] == [False, True]
-    assert balancer.states()[1].failures == 50
+            balancer._started_(endpoint, 0.0)
+            balancer._finished_(endpoint, 0.0, 0.1, ok=False)
+    assert [state._breaker_.closed for state in balancer._states_()] == [False, True]
+    assert balancer._states_()[1].failures == 50
 
 
 def spent(balancer: Balancer, hanging: set[Endpoint], until_s: float) -> dict[Endpoint, float]:
     """Call one after the other: a call takes 1 ms, or its whole time-out of 0.5 s where handlers
     hang; pings are answered everywhere. Return the time that was spent on each endpoint.
     """
-    balancer.probe_by_calls = False
+    balancer._probe_by_calls_ = False
     now_s = 0.0
     times = dict.fromkeys((A, B, C), 0.0)
     while now_s < until_s:
-        while (due := balancer.claim_probe(now_s)) is not None:
-            balancer.probed(due, now_s, ok=True)
-        endpoint = balancer.pick(now_s)
+        while (due := balancer._claim_probe_(now_s)) is not None:
+            balancer._probed_(due, now_s, ok=True)
+        endpoint = balancer._pick_(now_s)
         assert endpoint is not None
-        balancer.started(endpoint, now_s)
+        balancer._started_(endpoint, now_s)
         took_s = 0.5 if endpoint in hanging else 0.001
         now_s += took_s
         times[endpoint] += took_s
-        balancer.finished(endpoint, now_s, took_s, ok=endpoint not in hanging)
+        balancer._finished_(endpoint, now_s, took_s, ok=endpoint not in hanging)
         now_s += 0.01
     return times
 
@@ -327,53 +327,53 @@ def test_a_server_whose_handlers_hang_gets_few_calls_though_it_answers_pings(nam
 def test_where_all_handlers_hang_every_server_goes_on_getting_calls(name: str) -> None:
     balancer = made(name)
     assert min(spent(balancer, {A, B, C}, until_s=300.0).values()) > 5.0
-    assert any(state.breaker.closed for state in balancer.states())
+    assert any(state._breaker_.closed for state in balancer._states_())
 
 
 def test_an_unanswered_call_counts_as_latency() -> None:
     balancer = made("p2c", EndpointSet((A, B)))
     for endpoint in (A, B):
-        balancer.started(endpoint, 0.0)
-        balancer.finished(endpoint, 0.0, 0.001, ok=True)
+        balancer._started_(endpoint, 0.0)
+        balancer._finished_(endpoint, 0.0, 0.001, ok=True)
     for ok in (False, None):  # timed out, or cancelled by its caller
-        balancer.started(B, 100.0)
-        balancer.finished(B, 100.0, 0.5, ok=ok)
+        balancer._started_(B, 100.0)
+        balancer._finished_(B, 100.0, 0.5, ok=ok)
         assert picked(balancer, 50, now_s=100.0) == {"a": 50}
         assert picked(balancer, 100, now_s=200.0)["b"] > 25
-        balancer.finished(B, 200.0, 0.0001, ok=ok)  # a quick refusal makes no server look fast
-        assert balancer.states()[1].latency_s(200.0, 0.001) == pytest.approx(0.001)
+        balancer._finished_(B, 200.0, 0.0001, ok=ok)  # a quick refusal makes no server look fast
+        assert balancer._states_()[1].latency_s(200.0, 0.001) == pytest.approx(0.001)
 
 
 def test_a_cancelled_call_is_neither_a_failure_nor_a_success() -> None:
     balancer = made("p2c", EndpointSet((A, B)))
     for ok in (False, False, None, False, False, None):
-        balancer.finished(A, 0.0, 0.0, ok=ok)
-    assert balancer.states()[0].failures == 4
-    assert balancer.states()[0].breaker.closed
-    balancer.finished(A, 0.0, 0.0, ok=False)
-    assert not balancer.states()[0].breaker.closed
+        balancer._finished_(A, 0.0, 0.0, ok=ok)
+    assert balancer._states_()[0].failures == 4
+    assert balancer._states_()[0]._breaker_.closed
+    balancer._finished_(A, 0.0, 0.0, ok=False)
+    assert not balancer._states_()[0]._breaker_.closed
 
 
 def test_counters_outlive_an_update_and_unknown_endpoints_are_ignored() -> None:
     balancer = made("p2c", EndpointSet((A, B)))
-    balancer.started(A, 0.0)
-    balancer.update(EndpointSet((Endpoint("a", 1, weight=3.0), C)))
-    state = balancer.states()[0]
+    balancer._started_(A, 0.0)
+    balancer._update_(EndpointSet((Endpoint("a", 1, weight=3.0), C)))
+    state = balancer._states_()[0]
     assert (state.in_flight, state.weight) == (1, 3.0)
-    balancer.started(B, 0.0)
-    balancer.finished(B, 0.0, 0.1, ok=True)
-    balancer.set_aside(B, 0.0)
-    balancer.probed(B, 0.0, ok=True)
-    balancer.finished(C, 0.0, 0.1, ok=True)
-    assert [s.in_flight for s in balancer.states()] == [1, 0]
+    balancer._started_(B, 0.0)
+    balancer._finished_(B, 0.0, 0.1, ok=True)
+    balancer._set_aside_(B, 0.0)
+    balancer._probed_(B, 0.0, ok=True)
+    balancer._finished_(C, 0.0, 0.1, ok=True)
+    assert [s.in_flight for s in balancer._states_()] == [1, 0]
 
 
 def test_server_that_left_and_came_back_starts_afresh() -> None:
     balancer = made("p2c")
-    balancer.set_aside(A, 0.0)
-    balancer.update(EndpointSet((B, C)))
-    balancer.update(ALL)
-    assert balancer.states()[0].breaker.closed
+    balancer._set_aside_(A, 0.0)
+    balancer._update_(EndpointSet((B, C)))
+    balancer._update_(ALL)
+    assert balancer._states_()[0]._breaker_.closed
 
 
 def test_unknown_name_is_refused_with_those_that_exist() -> None:
@@ -409,22 +409,22 @@ def test_any_history_leaves_an_endpoint_to_call(
         if what == "update" and chosen:
             weighted = tuple(Endpoint(e.host, 1, weight=bits % 3) for e in chosen)
             endpoints = weighted
-            balancer.update(EndpointSet(endpoints))
+            balancer._update_(EndpointSet(endpoints))
         elif what in ("ok", "bad"):
             for endpoint in chosen:
-                balancer.finished(endpoint, now_s, step_s, ok=what == "ok")
+                balancer._finished_(endpoint, now_s, step_s, ok=what == "ok")
         elif what == "aside":
             for endpoint in chosen:
-                balancer.set_aside(endpoint, now_s)
+                balancer._set_aside_(endpoint, now_s)
         elif what == "probe":
-            balancer.claim_probe(now_s)
+            balancer._claim_probe_(now_s)
         else:
-            given_to = balancer.pick(now_s, b"k" if what == "key" else None, chosen)
+            given_to = balancer._pick_(now_s, b"k" if what == "key" else None, chosen)
             left = [e for e in endpoints if e.host not in {c.host for c in chosen}]
             assert (given_to in left) if left else given_to is None
             if given_to is not None:
-                balancer.started(given_to, now_s)
-        assert all(state.in_flight >= 0 for state in balancer.states())
+                balancer._started_(given_to, now_s)
+        assert all(state.in_flight >= 0 for state in balancer._states_())
 
 
 class Raising(Balancer):
@@ -437,9 +437,9 @@ class Raising(Balancer):
 def test_an_error_of_refreshed_goes_to_on_error() -> None:
     balancer = Raising(random.Random(1))
     with pytest.raises(LookupError, match="no such rack"):
-        balancer.update(EndpointSet((A,)))
+        balancer._update_(EndpointSet((A,)))
     errors: list[str] = []
-    balancer.on_error = lambda exc: errors.append(str(exc))
-    balancer.update(ALL)
+    balancer._on_error_ = lambda exc: errors.append(str(exc))
+    balancer._update_(ALL)
     assert errors == ["no such rack"]
-    assert balancer.pick(0.0) in (A, B, C)
+    assert balancer._pick_(0.0) in (A, B, C)

@@ -57,9 +57,9 @@ def test_one_heavy_server_does_not_lengthen_the_search_for_even_keys():
     def steps(count):
         first, *rest = listed(Case(), count).endpoints
         balancer = prepared("p2c", Case(), count, "even_keys")
-        balancer.update(EndpointSet((replace(first, weight=1e6), *rest)))
-        balancer.set_aside(first, 0.0)
-        return steps_of(lambda: balancer.pick(0.0, b"key"), 1)
+        balancer._update_(EndpointSet((replace(first, weight=1e6), *rest)))
+        balancer._set_aside_(first, 0.0)
+        return steps_of(lambda: balancer._pick_(0.0, b"key"), 1)
 
     assert steps(1000) < 3 * steps_of(caller("p2c", Case(), 10, "even_keys"), 1)
 
@@ -76,25 +76,25 @@ def test_keys_and_candidates_are_those_of_the_last_release(tmp_path, capsys):
 def test_a_key_may_end_up_at_a_server_that_the_slot_table_lacks(aside):
     owner, other = listed(Case(), 2).endpoints
     balancer = balancer_named("p2c", random.Random(1))
-    balancer.update(EndpointSet((owner, other), SlotTable([owner])))
+    balancer._update_(EndpointSet((owner, other), SlotTable([owner])))
     if aside:
-        balancer.set_aside(owner, 0.0)
-    assert balancer.pick(0.0, b"key", [owner]) == other
+        balancer._set_aside_(owner, 0.0)
+    assert balancer._pick_(0.0, b"key", [owner]) == other
 
 
 @pytest.mark.parametrize("name", BALANCERS)
 def test_retries_reach_all_other_servers(name):
     balancer = prepared(name, Case(), 30, "no key")
     tried, *others = listed(Case(), 30).endpoints
-    assert {balancer.pick(0.0, None, [tried]) for _ in range(1000)} == set(others)
+    assert {balancer._pick_(0.0, None, [tried]) for _ in range(1000)} == set(others)
 
 
 def test_a_retry_of_lars_finds_the_only_idle_server():
     balancer = prepared("lars", Case(), 50, "no key")
     idle, *failing = listed(Case(), 50).endpoints
     for endpoint in failing * AgentSettings().contin_err_limit:
-        balancer.finished(endpoint, 0.0, 0.001, False)
-    assert {balancer.pick(0.0, None, failing[:1]) for _ in range(20)} == {idle}
+        balancer._finished_(endpoint, 0.0, 0.001, False)
+    assert {balancer._pick_(0.0, None, failing[:1]) for _ in range(20)} == {idle}
 
 
 def test_windows_of_hosts_that_left_do_not_pile_up():

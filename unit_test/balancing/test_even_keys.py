@@ -21,14 +21,14 @@ def servers(weights):
 
 def made(endpoints, slots=None, name="p2c", prefer_tags=()):
     balancer = balancer_named(name, random.Random(1))
-    balancer.prefer_tags = prefer_tags
-    balancer.spread_keys_evenly()
-    balancer.update(EndpointSet(tuple(endpoints), slots))
+    balancer._prefer_tags_ = prefer_tags
+    balancer._spread_keys_evenly_()
+    balancer._update_(EndpointSet(tuple(endpoints), slots))
     return balancer
 
 
 def owners(balancer, keys=2000, tried=()):
-    return [balancer.pick(0.0, b"user %d" % number, tried).port for number in range(keys)]
+    return [balancer._pick_(0.0, b"user %d" % number, tried).port for number in range(keys)]
 
 
 @pytest.mark.untraced
@@ -78,13 +78,13 @@ def test_the_keys_of_an_unusable_server_spread_as_if_it_had_left(cause):
     balancer = made([first, *rest], prefer_tags=("near",))
     before = owners(balancer)
     if cause == "set aside":
-        balancer.set_aside(first, 0.0)
+        balancer._set_aside_(first, 0.0)
     elif cause == "drained":
-        balancer.update(EndpointSet((replace(first, weight=0), *rest)))
+        balancer._update_(EndpointSet((replace(first, weight=0), *rest)))
     elif cause == "full":
-        balancer.started(first, 0.0)
+        balancer._started_(first, 0.0)
     elif cause == "another zone":
-        balancer.update(EndpointSet((replace(first, tags=()), *rest)))
+        balancer._update_(EndpointSet((replace(first, tags=()), *rest)))
     after = owners(balancer, tried=[first] * (cause == "tried"))
     assert after == owners(made(rest))
     heirs = Counter(new for old, new in zip(before, after, strict=True) if old != new)
@@ -95,8 +95,8 @@ def test_the_keys_of_an_unusable_server_spread_as_if_it_had_left(cause):
 def test_a_key_probes_its_owner():
     owner, *_ = endpoints = servers([1000, 1, 0])
     balancer = made(endpoints)
-    balancer.set_aside(owner, 0.0)
-    assert [balancer.pick(now_s, b"key").port for now_s in (0.0, 1.0, 1.0)] == [2, 1, 2]
+    balancer._set_aside_(owner, 0.0)
+    assert [balancer._pick_(now_s, b"key").port for now_s in (0.0, 1.0, 1.0)] == [2, 1, 2]
 
 
 def test_reported_loads_move_no_keys():

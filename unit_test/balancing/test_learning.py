@@ -20,16 +20,16 @@ class Client:
         self.balancer, self.now_s = balancer_named(name, Random(seed)), 0.0
         if ejects:
             self.balancer.eject_outliers()
-        self.balancer.update(EndpointSet(tuple(self.servers)))
+        self.balancer._update_(EndpointSet(tuple(self.servers)))
 
     def start(self, server=None, tried=()):
-        server = server or self.balancer.pick(self.now_s, None, tried)
-        self.balancer.started(server, self.now_s)
+        server = server or self.balancer._pick_(self.now_s, None, tried)
+        self.balancer._started_(server, self.now_s)
         return server
 
     def end(self, server, latency_s):
-        self.balancer.compare(server, self.now_s, latency_s)
-        self.balancer.finished(server, self.now_s, max(0, latency_s), latency_s > 0 or None)
+        self.balancer._compare_(server, self.now_s, latency_s)
+        self.balancer._finished_(server, self.now_s, max(0, latency_s), latency_s > 0 or None)
 
     def share_of_first(self, seconds, rate, fails):
         calls = Counter()
@@ -56,7 +56,7 @@ def test_a_retry_finds_an_idle_server_but_not_the_one_that_it_has_tried():
     for each in client.servers[1:-1]:
         client.start(each)
     for tried, other in ((0, -1), (-1, 0)):
-        picks = {client.balancer.pick(0.0, None, [client.servers[tried]]) for _ in range(30)}
+        picks = {client.balancer._pick_(0.0, None, [client.servers[tried]]) for _ in range(30)}
         assert picks == {client.servers[other]}
 
 
@@ -84,7 +84,7 @@ def test_quick_errors_of_any_kind_neither_attract_calls_nor_repel_them_without_e
         for _ in range(1000):
             client.now_s += 0.01
             if (server := client.start()) == wrong and ejects:
-                client.balancer.finished_as_declined(server, client.now_s, 0.0001)
+                client.balancer._finished_as_declined_(server, client.now_s, 0.0001)
             else:
                 client.end(server, FAILED if server == wrong else 0.1)
             calls += server == wrong
@@ -109,7 +109,7 @@ def test_a_few_failed_calls_eject_no_server():
     for _ in range(4):
         client.end(client.start(client.servers[0]), FAILED)
         client.now_s += 1
-        client.balancer.pick(client.now_s)
+        client.balancer._pick_(client.now_s)
     assert client.share_of_first(1, 300, lambda server: False) > 0.25
 
 
@@ -132,7 +132,7 @@ def test_the_search_for_outliers_reads_few_of_many_servers(monkeypatch):
     monkeypatch.setattr(outliers, "_median", lambda each: sizes.append(len(each)) or median(each))
     client = Client(1000, "round_robin")
     client.share_of_first(7, 1000, lambda server: server.port == 1)
-    assert client.balancer.states()[0].results.probe_s < float("inf")
+    assert client.balancer._states_()[0]._results_.probe_s < float("inf")
     assert max(sizes) <= outliers.SAMPLE_MAX
 
 
@@ -142,8 +142,10 @@ def test_servers_that_fail_alike_are_not_set_aside_unlike_one_that_fails_far_mor
     def aside_after(shares):
         for _ in range(500):
             for server, share in zip(client.servers, shares, strict=True):
-                client.balancer.finished(server, 0.0, 0.01, rng.random() >= share)
-        return [each.endpoint.port for each in client.balancer.states() if not each.breaker.closed]
+                client.balancer._finished_(server, 0.0, 0.01, rng.random() >= share)
+        return [
+            each.endpoint.port for each in client.balancer._states_() if not each._breaker_.closed
+        ]
 
     assert aside_after([0.6] * 4) == aside_after([1] * 4) == []
     assert aside_after([1, 0.45, 0.45, 0.45]) == [1]
@@ -161,12 +163,12 @@ def test_an_overloaded_server_stays_while_the_handlers_of_the_other_always_fail(
     for _ in range(faults):
         client.end(client.start(failing), FAILED)
     for _ in range(50):
-        client.balancer.finished(overloaded, ago_s, 0.01, False)
-    assert client.balancer.states()[1].breaker.closed is not is_set_aside
+        client.balancer._finished_(overloaded, ago_s, 0.01, False)
+    assert client.balancer._states_()[1]._breaker_.closed is not is_set_aside
 
 
 def test_the_error_of_a_server_that_has_left_is_ignored():
     balancer = Client(2).balancer
     mean_s = balancer.mean_s
-    balancer.finished_as_declined(Endpoint("gone", 1), 0.0, 9.0)
+    balancer._finished_as_declined_(Endpoint("gone", 1), 0.0, 9.0)
     assert balancer.mean_s == mean_s

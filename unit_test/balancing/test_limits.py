@@ -24,15 +24,15 @@ FREE = Endpoint("d", 1)
 
 def made(name: str, *endpoints: Endpoint) -> Balancer:
     balancer = balancer_named(name, random.Random(7))
-    balancer.update(EndpointSet(endpoints))
+    balancer._update_(EndpointSet(endpoints))
     return balancer
 
 
 def fill(balancer: Balancer, key: bytes | None = None) -> list[str]:
     """Start calls until all servers are at their limit; return where they went."""
     hosts = []
-    while (endpoint := balancer.pick(0.0, key)) is not None:
-        balancer.started(endpoint, 0.0)
+    while (endpoint := balancer._pick_(0.0, key)) is not None:
+        balancer._started_(endpoint, 0.0)
         hosts.append(endpoint.host)
     return sorted(hosts)
 
@@ -41,14 +41,14 @@ def fill(balancer: Balancer, key: bytes | None = None) -> list[str]:
 @pytest.mark.parametrize("name", BALANCERS)
 def test_no_server_gets_more_calls_than_it_allows(name: str, key: bytes | None) -> None:
     balancer = made(name, A, B, C)
-    assert not balancer.limit_reached()
+    assert not balancer._limit_reached_()
     assert fill(balancer, key) == ["a", "a", "b", "b", "c", "c"]
-    assert balancer.limit_reached() == (
+    assert balancer._limit_reached_() == (
         "all 3 servers have as many calls of this client as they allow (2)"
     )
-    balancer.finished(B, 0.0, 0.001, True)
-    assert balancer.pick(0.0, key) == B
-    assert not balancer.limit_reached()
+    balancer._finished_(B, 0.0, 0.001, True)
+    assert balancer._pick_(0.0, key) == B
+    assert not balancer._limit_reached_()
 
 
 @pytest.mark.parametrize("name", BALANCERS)
@@ -56,23 +56,23 @@ def test_a_server_without_a_limit_gets_the_rest(name: str) -> None:
     balancer = made(name, A, FREE)
     hosts = []
     for _ in range(50):
-        endpoint = balancer.pick(0.0)
+        endpoint = balancer._pick_(0.0)
         assert endpoint is not None
-        balancer.started(endpoint, 0.0)
+        balancer._started_(endpoint, 0.0)
         hosts.append(endpoint.host)
     assert hosts.count("a") <= 2
-    assert not balancer.limit_reached()
+    assert not balancer._limit_reached_()
 
 
 def test_different_limits_are_shown_as_a_range() -> None:
     balancer = made("random", A, Endpoint("b", 1, limit=1))
     fill(balancer)
-    assert balancer.limit_reached().endswith("as they allow (1..2)")
+    assert balancer._limit_reached_().endswith("as they allow (1..2)")
 
 
 def test_without_servers_or_limits_no_limit_is_reached() -> None:
-    assert not made("random").limit_reached()
-    assert not made("random", Endpoint("b", 1)).limit_reached()
+    assert not made("random")._limit_reached_()
+    assert not made("random", Endpoint("b", 1))._limit_reached_()
 
 
 def test_one_server_with_a_limit_is_counted_too() -> None:
@@ -83,15 +83,17 @@ def test_one_server_with_a_limit_is_counted_too() -> None:
 def test_a_limit_changes_while_calls_run() -> None:
     balancer = made("p2c", A, B)
     assert fill(balancer) == ["a", "a", "b", "b"]
-    balancer.update(EndpointSet((Endpoint("a", 1, limit=3), Endpoint("b", 1, limit=1))))
+    balancer._update_(EndpointSet((Endpoint("a", 1, limit=3), Endpoint("b", 1, limit=1))))
     assert fill(balancer) == ["a"]
 
 
 def test_uncounted_calls_do_not_hold_a_place_for_ever() -> None:
     balancer = made("p2c", A, B)
     fill(balancer)
-    balancer.update(EndpointSet((Endpoint("a", 1),)))  # alone, without limit: ends are not counted
-    balancer.update(EndpointSet((A, B)))
+    balancer._update_(
+        EndpointSet((Endpoint("a", 1),))
+    )  # alone, without limit: ends are not counted
+    balancer._update_(EndpointSet((A, B)))
     assert fill(balancer) == ["a", "a", "b", "b"]
 
 

@@ -11,7 +11,7 @@ USUAL_S = 0.01
 
 class Server:
     def __init__(self):
-        self.results = Results()
+        self._results_ = Results()
 
 
 class Fleet:
@@ -28,7 +28,7 @@ class Fleet:
 
     @property
     def ejected(self):
-        return [n for n, each in enumerate(self.servers) if each.results.probe_s < inf]
+        return [n for n, each in enumerate(self.servers) if each._results_.probe_s < inf]
 
     def add(self, number, *latencies_s):
         return [self.outliers.add(self.servers[number], each, self.now_s) for each in latencies_s]

@@ -24,16 +24,16 @@ def made(
     name: str = "p2c", endpoints: tuple[Endpoint, ...] = ALL, tags: tuple[str, ...] = (NEAR, EU)
 ) -> Balancer:
     balancer = balancer_named(name, random.Random(7))
-    balancer.probe_by_calls = False
-    balancer.prefer_tags = tags
-    balancer.update(EndpointSet(endpoints))
+    balancer._probe_by_calls_ = False
+    balancer._prefer_tags_ = tags
+    balancer._update_(EndpointSet(endpoints))
     return balancer
 
 
 def picked(
     balancer: Balancer, excluded: Collection[Endpoint] = (), keys: bool = False
 ) -> set[Endpoint | None]:
-    return {balancer.pick(0.0, key if keys else None, excluded) for key in KEYS}
+    return {balancer._pick_(0.0, key if keys else None, excluded) for key in KEYS}
 
 
 @pytest.mark.parametrize("keys", [False, True])
@@ -43,10 +43,10 @@ def test_servers_that_fail_are_followed_by_the_next_best(name: str, keys: bool) 
     for tier in ({A1, A2, A3}, {B1, B2}, {C1, C2}):
         assert picked(balancer, keys=keys) == tier
         for endpoint in tier:
-            balancer.set_aside(endpoint, 0.0)
-    balancer.probed(B2, 0.0, ok=True)
+            balancer._set_aside_(endpoint, 0.0)
+    balancer._probed_(B2, 0.0, ok=True)
     assert picked(balancer, keys=keys) == {B2}
-    balancer.probed(A3, 0.0, ok=True)
+    balancer._probed_(A3, 0.0, ok=True)
     assert picked(balancer, keys=keys) == {A3}
 
 
@@ -59,7 +59,7 @@ def test_a_retry_stays_near_and_later_ones_leave(name: str, keys: bool) -> None:
     assert picked(balancer, (A2, A1, B1), keys) <= {C1, C2}
     assert picked(balancer, (A2, A1, B1, C1), keys) == {A3}
     for endpoint in (A1, A2):  # a refused connection sets its server aside as well
-        balancer.set_aside(endpoint, 0.0)
+        balancer._set_aside_(endpoint, 0.0)
     assert picked(balancer, (A2, A1), keys) <= {B1, B2}
 
 
@@ -71,13 +71,13 @@ def test_the_first_tag_counts_most() -> None:
     balancer = made(endpoints=(near, C1, canary, both), tags=("canary", NEAR))
     for endpoint in (both, canary, near, C1):
         assert picked(balancer) == {endpoint}
-        balancer.set_aside(endpoint, 0.0)
+        balancer._set_aside_(endpoint, 0.0)
 
 
 def test_tags_that_no_server_has_change_nothing() -> None:
     balancer, plain = made(tags=("zone=x",)), made(tags=())
     assert picked(balancer) == picked(plain) == set(ALL)
-    assert [balancer.pick(0.0, key) for key in KEYS] == [plain.pick(0.0, key) for key in KEYS]
+    assert [balancer._pick_(0.0, key) for key in KEYS] == [plain._pick_(0.0, key) for key in KEYS]
 
 
 def test_a_key_stays_with_its_owner_where_that_has_the_tags() -> None:
@@ -85,12 +85,12 @@ def test_a_key_stays_with_its_owner_where_that_has_the_tags() -> None:
     slots = SlotTable(ALL, owners)
     one, two = made(), made("weighted")
     for balancer in (one, two):
-        balancer.update(EndpointSet(ALL, slots))
+        balancer._update_(EndpointSet(ALL, slots))
     stand_ins = 0
     for key in KEYS:
         owner = slots.owner(slots.slot_of(key))
-        found = one.pick(0.0, key)
-        assert found == two.pick(0.0, key)
+        found = one._pick_(0.0, key)
+        assert found == two._pick_(0.0, key)
         assert found in (A1, A2, A3)
         assert found == owner or owner not in (A1, A2, A3)
         stand_ins += found != owner
@@ -101,9 +101,9 @@ def test_servers_at_their_limit_are_followed_by_the_next_best() -> None:
     near = Endpoint("a", 1, tags=(NEAR,), limit=1)
     balancer = made(endpoints=(near, C1))
     assert picked(balancer) == {near}
-    balancer.started(near, 0.0)
+    balancer._started_(near, 0.0)
     assert picked(balancer) == {C1}
-    balancer.finished(near, 0.0, 0.0, ok=True)
+    balancer._finished_(near, 0.0, 0.0, ok=True)
     assert picked(balancer) == {near}
 
 
@@ -115,5 +115,5 @@ def test_among_servers_of_weight_zero_tags_count_too() -> None:
 
 def test_a_server_that_changes_its_tags_is_preferred_from_then_on() -> None:
     balancer = made(endpoints=(A1, C1))
-    balancer.update(EndpointSet((Endpoint("a0", 1), Endpoint("c0", 1, tags=(NEAR,)))))
+    balancer._update_(EndpointSet((Endpoint("a0", 1), Endpoint("c0", 1, tags=(NEAR,)))))
     assert picked(balancer) == {Endpoint("c0", 1, tags=(NEAR,))}

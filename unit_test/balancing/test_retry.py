@@ -160,20 +160,20 @@ def down_at(host: str, now_s: float) -> bool:
 def test_rolling_restart_of_three_servers_loses_no_call(budget: RetryBudget) -> None:
     rng = random.Random(3)
     balancer = P2cBalancer(rng)
-    balancer.update(EndpointSet(tuple(Endpoint(host, 1) for host in "abc")))
+    balancer._update_(EndpointSet(tuple(Endpoint(host, 1) for host in "abc")))
     policy, lost, retried = RetryPolicy(), 0, 0
     for number in range(20_000):
         now_s = number * 0.0005
         tried: list[Endpoint] = []
         budget.called(now_s)
         while True:
-            endpoint = balancer.pick(now_s, None, tried) or balancer.pick(now_s)
+            endpoint = balancer._pick_(now_s, None, tried) or balancer._pick_(now_s)
             assert endpoint is not None
-            balancer.started(endpoint, now_s)
+            balancer._started_(endpoint, now_s)
             ok = not down_at(endpoint.host, now_s)
             if not ok:
-                balancer.set_aside(endpoint, now_s)
-            balancer.finished(endpoint, now_s, 0.001, ok)
+                balancer._set_aside_(endpoint, now_s)
+            balancer._finished_(endpoint, now_s, 0.001, ok)
             if ok:
                 break
             tried.append(endpoint)

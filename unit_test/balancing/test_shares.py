@@ -21,13 +21,13 @@ def canary(percent, name="canary", *tags):
 
 def made(*endpoints, name="p2c", prefer=()):
     balancer = balancer_named(name, random.Random(7))
-    balancer.probe_by_calls, balancer.prefer_tags = False, prefer
-    balancer.update(EndpointSet(endpoints))
+    balancer._probe_by_calls_, balancer._prefer_tags_ = False, prefer
+    balancer._update_(EndpointSet(endpoints))
     return balancer
 
 
 def percents(balancer, tried=()):
-    picks = Counter(balancer.pick(0.0, None, tried).host for _ in range(CALLS))
+    picks = Counter(balancer._pick_(0.0, None, tried).host for _ in range(CALLS))
     return pytest.approx({host: 100 * count / CALLS for host, count in picks.items()}, abs=1.0)
 
 
@@ -35,7 +35,7 @@ def percents(balancer, tried=()):
 def test_a_canary_gets_its_share_however_busy_the_others_are(name):
     balancer = made(A, canary(5), name=name)
     for _ in range(100):
-        balancer.started(A, 0.0)
+        balancer._started_(A, 0.0)
     assert percents(balancer) == {"a": 95, "canary": 5}
 
 
@@ -64,11 +64,11 @@ def test_preferred_tags_count_first():
 def test_a_canary_that_fails_or_is_full_gets_no_call():
     limited = replace(canary(50), limit=1)
     balancer = made(A, limited)
-    balancer.started(limited, 0.0)
+    balancer._started_(limited, 0.0)
     assert percents(balancer) == {"a": 100}
-    balancer.finished(limited, 0.0, 0.0, None)
+    balancer._finished_(limited, 0.0, 0.0, None)
     assert percents(balancer) == {"a": 50, "canary": 50}
-    balancer.set_aside(limited, 0.0)
+    balancer._set_aside_(limited, 0.0)
     assert percents(balancer) == {"a": 100}
 
 
@@ -81,7 +81,7 @@ def test_a_retry_goes_to_a_canary_last():
 def test_keys_ignore_shares():
     shared, plain = made(A, B, canary(99)), made(A, B, replace(canary(99), tags=()))
     keys = [b"%d" % number for number in range(500)]
-    assert [shared.pick(0.0, k).host for k in keys] == [plain.pick(0.0, k).host for k in keys]
+    assert [shared._pick_(0.0, k).host for k in keys] == [plain._pick_(0.0, k).host for k in keys]
 
 
 def test_reserved_tags():

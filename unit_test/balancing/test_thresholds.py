@@ -26,18 +26,18 @@ def balancer_of(*weights):
     """Return a balancer, followed by the states of its endpoints."""
     balancer = P2cBalancer(Random(0))
     endpoints = (Endpoint("h", n + 1, weight=weight) for n, weight in enumerate(weights))
-    balancer.update(EndpointSet(tuple(endpoints)))
-    return balancer, *balancer.states()
+    balancer._update_(EndpointSet(tuple(endpoints)))
+    return balancer, *balancer._states_()
 
 
 def test_each_call_moves_the_share_of_errors_by_a_quarter():
     balancer, state, _ = balancer_of(1, 1)
-    balancer.compare(state.endpoint, 0.0, FAILED)
-    assert (state.error_share, state.last_error_is_fault) == (1 / 4, True)
-    balancer.finished_as_declined(state.endpoint, 0.0, 0.01)
-    assert (state.error_share, state.last_error_is_fault) == (7 / 16, False)
-    balancer.finished(state.endpoint, 0.0, 0.01, True)
-    assert state.error_share == 21 / 64
+    balancer._compare_(state.endpoint, 0.0, FAILED)
+    assert (state._error_share_, state._last_error_is_fault_) == (1 / 4, True)
+    balancer._finished_as_declined_(state.endpoint, 0.0, 0.01)
+    assert (state._error_share_, state._last_error_is_fault_) == (7 / 16, False)
+    balancer._finished_(state.endpoint, 0.0, 0.01, True)
+    assert state._error_share_ == 21 / 64
 
 
 def test_only_measured_successes_move_the_mean_and_the_count_of_slow_calls():
@@ -50,22 +50,22 @@ def test_only_measured_successes_move_the_mean_and_the_count_of_slow_calls():
         (9.0, None, 2.0, 2),
         (2.0, True, 2.0, 0),
     ]:
-        balancer.started(state.endpoint, 0.0)
-        balancer.finished(state.endpoint, 0.0, latency_s, ok)
-        assert (balancer.mean_s, state.slow_calls) == (mean_s, slow_calls)
+        balancer._started_(state.endpoint, 0.0)
+        balancer._finished_(state.endpoint, 0.0, latency_s, ok)
+        assert (balancer.mean_s, state._slow_calls_) == (mean_s, slow_calls)
     assert (state.calls, state.failures, state.in_flight) == (6, 1, 0)
 
 
 def test_a_peak_of_latency_counts_at_once_and_fades_within_two_seconds():
     _, state = balancer_of(1)
-    state.add_latency(5.0, 10.0)
+    state._add_latency_(5.0, 10.0)
     assert state.latency_s(12.0, 1.0) == pytest.approx(1 + 4 / e)
-    state.add_latency(2.0, 12.0)
-    state.add_wait(2.0, 12.0, 1.0)
+    state._add_latency_(2.0, 12.0)
+    state._add_wait_(2.0, 12.0, 1.0)
     assert state.latency_s(12.0, 1.0) == pytest.approx(2 + 3 / e)
-    state.add_wait(7.0, 14.0, 1.0)
+    state._add_wait_(7.0, 14.0, 1.0)
     assert state.latency_s(14.0, 1.0) == 7.0
-    state.forget_latency()
+    state._forget_latency_()
     assert (state.latency_s(14.0, 1.0), state.peak_s) == (1.0, 0.0)
 
 
@@ -75,15 +75,15 @@ def test_a_peak_of_latency_counts_at_once_and_fades_within_two_seconds():
         ({}, {}, 0),
         ({"peak_s": 0.0229}, {}, 0),
         ({"peak_s": 0.0231}, {}, 1),
-        ({"in_flight": 1}, {"error_share": 0.5}, 1),
-        ({"in_flight": 1}, {"error_share": 0.51}, 0),
+        ({"in_flight": 1}, {"_error_share_": 0.5}, 1),
+        ({"in_flight": 1}, {"_error_share_": 0.51}, 0),
         ({"in_flight": 1, "weight": 4}, {"weight": 2}, 1),
         ({"in_flight": 1, "weight": 4.1}, {"weight": 2}, 0),
         ({"in_flight": 2, "weight": 2}, {"in_flight": 3, "weight": 3}, 0),
         ({"in_flight": 2, "weight": 2}, {"in_flight": 2, "weight": 3}, 1),
         ({"in_flight": 2, "weight": 0}, {"in_flight": 1, "weight": 0}, 1),
-        ({"peak_s": 0.1, "slow_calls": 2}, {"in_flight": 1}, 0),
-        ({"peak_s": 0.1, "slow_calls": 3}, {"in_flight": 1}, 1),
+        ({"peak_s": 0.1, "_slow_calls_": 2}, {"in_flight": 1}, 0),
+        ({"peak_s": 0.1, "_slow_calls_": 3}, {"in_flight": 1}, 1),
         ({"peak_s": 0.029, "in_flight": 1}, {"in_flight": 5}, 0),
         ({"peak_s": 0.031, "in_flight": 1}, {"in_flight": 5}, 1),
     ],
@@ -92,7 +92,7 @@ def test_a_peak_of_latency_counts_at_once_and_fades_within_two_seconds():
 def test_the_better_of_two_endpoints(first, second, winner):
     balancer, *states = balancer_of(1, 1)
     for state, figures in zip(states, (first, second), strict=True):
-        balancer.finished(state.endpoint, 0.0, 0.01, True)
+        balancer._finished_(state.endpoint, 0.0, 0.01, True)
         for name, value in figures.items():
             setattr(state, name, value)
     assert balancer.better(*states, 0.0) is states[winner]
@@ -117,14 +117,14 @@ def test_two_different_endpoints_are_drawn_by_weight(weights, draws, compared):
     balancer.rng = SimpleNamespace(random=iter(draws).__next__)
     seen = []
     balancer.better = lambda one, two, now_s: seen.extend((one, two)) or one
-    balancer.pick(0.0)
+    balancer._pick_(0.0)
     assert seen == [states[index] for index in compared]
 
 
 def failures_until_aside(balancer, state, now_s):
     for count in range(1, 100):
-        balancer.finished(state.endpoint, now_s, 0.0, False)
-        if not state.breaker.closed:
+        balancer._finished_(state.endpoint, now_s, 0.0, False)
+        if not state._breaker_.closed:
             return count
     return None
 
@@ -136,8 +136,8 @@ def failures_until_aside(balancer, state, now_s):
 def test_the_recent_failures_of_a_peer_delay_setting_aside(peers_rate, age_s, failures):
     """The error rate, 1 - 0.95**n, is compared before the latest failure is added to it."""
     balancer, state, peer = balancer_of(1, 1)
-    balancer.finished(peer.endpoint, 10.0, 0.0, False)
-    peer.breaker.error_rate = peers_rate
+    balancer._finished_(peer.endpoint, 10.0, 0.0, False)
+    peer._breaker_.error_rate = peers_rate
     assert failures_until_aside(balancer, state, 10.0 + age_s) == failures
 
 
@@ -286,31 +286,31 @@ def test_a_window_that_ends_at_its_error_rate_overloads_the_host(successes, move
 @pytest.mark.parametrize(
     "fail",
     [
-        lambda balancer, endpoint: balancer.set_aside(endpoint, 0.1),
-        lambda balancer, endpoint: balancer.probed(endpoint, 0.1, False),
-        lambda balancer, endpoint: balancer.finished(endpoint, 0.1, 0.0, False),
+        lambda balancer, endpoint: balancer._set_aside_(endpoint, 0.1),
+        lambda balancer, endpoint: balancer._probed_(endpoint, 0.1, False),
+        lambda balancer, endpoint: balancer._finished_(endpoint, 0.1, 0.0, False),
     ],
 )
-@pytest.mark.parametrize("claim", [P2cBalancer.claim_probe, P2cBalancer.pick])
+@pytest.mark.parametrize("claim", [P2cBalancer._claim_probe_, P2cBalancer._pick_])
 def test_each_kind_of_failed_probe_plans_the_next_one(claim, fail):
     balancer, state, _ = balancer_of(1, 1)
-    balancer.set_aside(state.endpoint, 0.0)
+    balancer._set_aside_(state.endpoint, 0.0)
     assert claim(balancer, 0.099) != state.endpoint
     assert claim(balancer, 0.1) == state.endpoint
-    assert balancer.next_probe_s == pytest.approx(1.1)
+    assert balancer._next_probe_s_ == pytest.approx(1.1)
     fail(balancer, state.endpoint)
-    assert balancer.next_probe_s == pytest.approx(0.3)
+    assert balancer._next_probe_s_ == pytest.approx(0.3)
 
 
 def test_a_declined_call_can_only_raise_the_latency_and_ends_a_run_of_failures():
     balancer, state, _ = balancer_of(1, 1)
     balancer.eject_outliers()
-    balancer.finished(state.endpoint, 0.0, 2.0, True)
-    balancer.finished(state.endpoint, 0.0, 0.0, False)
+    balancer._finished_(state.endpoint, 0.0, 2.0, True)
+    balancer._finished_(state.endpoint, 0.0, 0.0, False)
     for latency_s in (3.0, 1.0):
-        balancer.finished_as_declined(state.endpoint, 0.0, latency_s)
-    assert (state.peak_s, balancer.mean_s, state.breaker.failing) == (3.0, 2.0, False)
-    assert list(state.results.latest) == [3.0, 2.0]
+        balancer._finished_as_declined_(state.endpoint, 0.0, latency_s)
+    assert (state.peak_s, balancer.mean_s, state._breaker_.failing) == (3.0, 2.0, False)
+    assert list(state._results_.latest) == [3.0, 2.0]
 
 
 def test_a_server_that_has_recovered_needs_two_new_checks_to_be_ejected():

@@ -19,17 +19,17 @@ def listed(weights):
 
 def made(name, weights, draw=0.0):
     balancer = balancer_named(name, SimpleNamespace(random=lambda: draw))
-    balancer.update(listed(weights))
-    return balancer, balancer.states()
+    balancer._update_(listed(weights))
+    return balancer, balancer._states_()
 
 
 def ports(balancer, count, now_s=0.0):
-    return [balancer.pick(now_s).port for _ in range(count)]
+    return [balancer._pick_(now_s).port for _ in range(count)]
 
 
 def overload(balancer, state):
     for _ in range(AgentSettings().contin_err_limit):
-        balancer.finished(state.endpoint, 0.0, 0.0, False)
+        balancer._finished_(state.endpoint, 0.0, 0.0, False)
 
 
 def test_round_robin_follows_the_order_of_the_list():
@@ -39,7 +39,7 @@ def test_round_robin_follows_the_order_of_the_list():
 def test_a_new_weighted_endpoint_waits_for_half_of_its_interval():
     balancer, _ = made("weighted", [1, 4])
     assert ports(balancer, 10) == [2, 2, 1, 2, 2] * 2
-    balancer.update(listed([1, 4, 2]))
+    balancer._update_(listed([1, 4, 2]))
     assert ports(balancer, 7) == [2, 3, 2, 1, 2, 3, 2]
 
 
@@ -60,7 +60,7 @@ def test_a_weighted_retry_goes_where_it_makes_the_least_load(in_flight, index):
 def test_a_retry_compares_ten_evenly_spaced_endpoints():
     balancer, states = made("weighted", [1] * 30, draw=0.55)
     for _ in range(20):
-        balancer.started(balancer.choose(states, 0.0).endpoint, 0.0)
+        balancer._started_(balancer.choose(states, 0.0).endpoint, 0.0)
     assert [each.in_flight for each in states] == [0, 2, 0] * 10
 
 
@@ -86,9 +86,9 @@ def test_a_retry_of_lars_finds_the_only_idle_endpoint_or_else_takes_any():
 def test_p2c_considers_three_idle_endpoints_when_both_drawn_ones_are_busy(failing, port):
     balancer, states = made("p2c", [1] * 8)
     for state in states[:2]:
-        balancer.started(state.endpoint, 0.0)
+        balancer._started_(state.endpoint, 0.0)
     for state in states[2 : 2 + failing]:
-        state.error_share = 1.0
+        state._error_share_ = 1.0
     assert ports(balancer, 2) == [port, 6]
 
 
@@ -96,9 +96,9 @@ def test_idle_endpoints_take_turns_from_a_random_one_and_rejoin_after_their_call
     balancer, states = made("p2c", [1] * 6, draw=0.5)
     balancer.rng.random = lambda: 0.0
     for state in states[:3]:
-        balancer.started(state.endpoint, 0.0)
+        balancer._started_(state.endpoint, 0.0)
     assert ports(balancer, 4) == [4, 5, 6, 4]
-    balancer.finished(states[2].endpoint, 0.0, 0.0, True)
+    balancer._finished_(states[2].endpoint, 0.0, 0.0, True)
     assert ports(balancer, 4) == [5, 6, 4, 3]
     assert balancer.choose([*states[:2], states[3]], 0.0) is states[3]
 
@@ -117,12 +117,12 @@ def test_p2c_takes_an_idle_and_quick_endpoint_without_a_comparison(peak_s, mean_
 def test_a_server_that_leaves_and_reaches_its_limit_again_counts_as_full():
     balancer, _ = made("random", [])
     endpoint = Endpoint("h", 1, limit=1)
-    balancer.update(EndpointSet((endpoint,)))
+    balancer._update_(EndpointSet((endpoint,)))
     for _ in range(3):
-        assert not balancer.limit_reached()
-        balancer.started(endpoint, 0.0)
-        assert balancer.limit_reached()
-        balancer.finished(endpoint, 0.0, 0.0, True)
+        assert not balancer._limit_reached_()
+        balancer._started_(endpoint, 0.0)
+        assert balancer._limit_reached_()
+        balancer._finished_(endpoint, 0.0, 0.0, True)
 
 
 def test_keys_use_one_slot_table_until_the_list_changes(monkeypatch):
@@ -130,14 +130,14 @@ def test_keys_use_one_slot_table_until_the_list_changes(monkeypatch):
     monkeypatch.setattr("libevrpc.balancing.base.SlotTable", make)
     balancer, _ = made("random", [1, 1])
     for tables in (1, 2):
-        assert balancer.pick(0.0, b"key") == balancer.pick(0.0, b"key")
+        assert balancer._pick_(0.0, b"key") == balancer._pick_(0.0, b"key")
         assert make.call_count == tables
-        balancer.update(listed([1, 1, 1]))
+        balancer._update_(listed([1, 1, 1]))
 
 
 def test_a_key_returns_to_its_owner_for_one_call_when_a_probe_is_due():
     balancer, _ = made("random", [1, 1])
-    owner = balancer.pick(0.0, b"key")
-    balancer.set_aside(owner, 0.0)
-    picks = [balancer.pick(now_s, b"key") for now_s in (0.099, 0.1, 0.1)]
+    owner = balancer._pick_(0.0, b"key")
+    balancer._set_aside_(owner, 0.0)
+    picks = [balancer._pick_(now_s, b"key") for now_s in (0.099, 0.1, 0.1)]
     assert [each == owner for each in picks] == [False, True, False]

@@ -48,7 +48,7 @@ class Cluster:
         self.rng, self.now_s = random.Random(1), 0.0
         self.balancer = balancer_named(name, self.rng)
         self.balancer.eject_outliers()
-        self.balancer.update(
+        self.balancer._update_(
             EndpointSet(tuple(Endpoint("h", port + 1, limit=1) for port in range(size)))
         )
 
@@ -56,12 +56,12 @@ class Cluster:
         calls = Counter()
         for _ in range(count := seconds * 300):
             self.now_s += 1 / 300
-            endpoint = self.balancer.pick(self.now_s)
+            endpoint = self.balancer._pick_(self.now_s)
             calls[endpoint.port] += 1 / count
             latency_s = self.rng.uniform(0.0005, 0.0015) * (50 if endpoint.port in slow else 1)
             failed = endpoint.port in failing and self.rng.random() < 0.5
-            self.balancer.finished(endpoint, self.now_s, latency_s, True)
-            self.balancer.compare(endpoint, self.now_s, FAILED if failed else latency_s)
+            self.balancer._finished_(endpoint, self.now_s, latency_s, True)
+            self.balancer._compare_(endpoint, self.now_s, FAILED if failed else latency_s)
         return calls
 
 
@@ -84,8 +84,8 @@ def test_what_most_servers_do_is_normal():
 
 def test_keys_stay_with_an_outlier_and_a_full_one_gets_no_probe():
     cluster = Cluster("round_robin")
-    owner = cluster.balancer.pick(0.0, b"key")
+    owner = cluster.balancer._pick_(0.0, b"key")
     cluster.shares(2, [owner.port])
-    assert cluster.balancer.pick(2.0, b"key") == owner
-    cluster.balancer.started(owner, 2.0)
+    assert cluster.balancer._pick_(2.0, b"key") == owner
+    cluster.balancer._started_(owner, 2.0)
     assert owner.port not in cluster.shares(5)

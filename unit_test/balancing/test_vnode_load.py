@@ -35,9 +35,9 @@ def calls_of(balancers: list[Balancer], published: ClusterMap) -> Counter[str]:
     """Give all clients the same map; return how many of their calls each server gets."""
     calls: Counter[str] = Counter()
     for number, balancer in enumerate(balancers):
-        balancer.update(published.endpoints_of(SERVICE, f"client-{number}", VNODES))
+        balancer._update_(published.endpoints_of(SERVICE, f"client-{number}", VNODES))
         for _ in range(CALLS):
-            endpoint = balancer.pick(0.0)
+            endpoint = balancer._pick_(0.0)
             assert endpoint is not None
             calls[endpoint.address] += 1
     return calls
@@ -75,6 +75,6 @@ def test_a_key_stays_with_its_owner_whatever_the_load() -> None:
     owners = []
     for load in (0.0, 1.0):
         published = map_of({"10.0.0.1:1": load, "10.0.0.2:1": 0.0, "10.0.0.3:1": 0.5})
-        balancer.update(published.endpoints_of(SERVICE, "client-0", VNODES))
-        owners.append([balancer.pick(0.0, key) for key in keys])
+        balancer._update_(published.endpoints_of(SERVICE, "client-0", VNODES))
+        owners.append([balancer._pick_(0.0, key) for key in keys])
     assert owners[0] == owners[1]

@@ -44,14 +44,14 @@ def desk(site):
 
 
 def connection_of(client):
-    (channel,) = client.route("Desk")[0]._channels.values()  # noqa: SLF001
+    (channel,) = client._route_("Desk")[0]._channels.values()  # noqa: SLF001
     return channel.connection()
 
 
 @contextlib.contextmanager
 def background_loop_blocked(client):
     blocked, release = threading.Event(), threading.Event()
-    client.route("Desk")[1].loop.post(lambda: blocked.set() or release.wait(WAIT_S))
+    client._route_("Desk")[1].loop.post(lambda: blocked.set() or release.wait(WAIT_S))
     assert blocked.wait(WAIT_S)
     try:
         yield

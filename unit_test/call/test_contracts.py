@@ -447,7 +447,7 @@ def test_only_undeclared_exceptions_count_against_a_server(
             raise
 
     statuses, samples = [], []
-    monkeypatch.setattr(Balancer, "compare", lambda *given: samples.append(given[-1]))
+    monkeypatch.setattr(Balancer, "_compare_", lambda *given: samples.append(given[-1]))
     with (
         testing.serve(Finder(), interceptors=[note]) as one,
         testing.serve(Finder(), interceptors=[note]) as two,

@@ -107,7 +107,7 @@ def test_a_slow_reader_holds_the_sender_and_its_end_leaves_nothing(world, served
             RpcError, match={"cancel": "CANCELLED", "close": "closed", "expire": "DEADLINE"}[end]
         ):
             list(call)
-    stream = weakref.ref(call.exchange.stream)
+    stream = weakref.ref(call._exchange_.stream)
     del call
     assert served.handler.ended.get(timeout=WAIT_S) == "down"
     wait_until(lambda: gc.collect() >= 0 and stream() is None)

@@ -39,7 +39,7 @@ def test_closed_client_ends_calls_on_a_connection_that_is_going_away(
     with RpcClient(dead_address(), timeout_s=60.0), RpcClient(server.address) as client:
         future = client.future("Foo.x", timeout_s=60.0)
         wait_until(lambda: server.requests)
-        route = client.route("Foo")[0]
+        route = client._route_("Foo")[0]
         wait_until(lambda: route.pick(None, (), 0.0)[1]._retired)  # type: ignore[index] # noqa: SLF001
         client.close()
         error = future.exception(WAIT_S)

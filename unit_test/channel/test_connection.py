@@ -172,7 +172,7 @@ def test_a_call_that_is_on_its_way_at_the_end_of_idleness_is_answered(
     client = serving.client(retries_max=0)
     assert client.call("Foo.Sum", 1) == 1
     held = threading.Event()
-    loop = client.route("Foo")[0]._loop  # noqa: SLF001
+    loop = client._route_("Foo")[0]._loop  # noqa: SLF001
     loop.post(lambda: held.wait(WAIT_S))  # it reads nothing until then
     wait_until(lambda: serving.server.statistics().timed_out)
     future = client.future("Foo.Sum", 2)
@@ -411,7 +411,9 @@ def test_a_step_does_not_wait_for_the_lock_of_another_stream(ends: Ends) -> None
     """The thread that holds it may be in a step too, and wake the stream of this thread."""
     ends.connect()
     binding, threads = ends.connection._binding, queue.SimpleQueue()  # noqa: SLF001
-    binding.streams[7] = SimpleNamespace(on_event=lambda _: threads.put(threading.current_thread()))
+    binding.streams[7] = SimpleNamespace(
+        _on_event_=lambda _: threads.put(threading.current_thread())
+    )
     binding.act(lambda: binding.engine.events.append(Writable(7)))
     assert threads.get(timeout=WAIT_S) is not threading.current_thread()
 

@@ -16,9 +16,9 @@ class Stream:
     connected = True
 
     def __init__(self, wire, streams=UNARY, closed=False):
-        self.streams = streams
+        self._streams_ = streams
         self.closed = closed
-        self.on_end = []
+        self._on_end_ = []
         self.error = None
         wire.connect()
         self.id = wire.start(stream=self).correlation_id
@@ -29,15 +29,15 @@ class Stream:
         binding.streams[stream_id] = self
         return send()
 
-    def on_event(self, event):
+    def _on_event_(self, event):
         assert event == StreamOpened(self.id)
 
-    def end(self, error=None):
+    def _end_(self, error=None):
         self.error = error
-        while self.on_end:
-            self.on_end.pop()(self)
+        while self._on_end_:
+            self._on_end_.pop()(self)
 
-    leave = end
+    leave = _end_
 
 
 def test_a_raw_stream_is_read_and_keeps_a_retired_connection_until_it_ends(wire):
@@ -45,7 +45,7 @@ def test_a_raw_stream_is_read_and_keeps_a_retired_connection_until_it_ends(wire)
     wire.connection.retire()
     assert wire.received() is None
     assert len(wire.connection.pending.futures) == 1
-    stream.end()
+    stream._end_()
     assert wire.received() == b""
     assert not wire.connection.pending.futures
 
@@ -60,7 +60,7 @@ def test_an_ended_stream_and_that_of_a_method_keep_no_connection(wire, kind):
 def test_the_answer_to_a_ping_confirms_a_closed_stream(wire):
     stream = Stream(wire)
     wire.engine.unconfirmed = 1
-    stream.end()
+    stream._end_()
     assert wire.received() == b"?"
     [ping_id] = wire.connection.pending.calls
     wire.arrive(Reply(ping_id, 0, "", b""))

@@ -185,4 +185,4 @@ class Rig:
 
     @property
     def in_flight(self):
-        return sum(state.in_flight for state in self.balancer.states())
+        return sum(state.in_flight for state in self.balancer._states_())

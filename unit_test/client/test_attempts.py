@@ -102,7 +102,7 @@ def fake_stream(connected):
     def waited_s(started_s, now_s, succeeded):
         return 0.25 if succeeded else 0.5
 
-    return SimpleNamespace(connected=connected, streams=RESPONSE_STREAM, waited_s=waited_s)
+    return SimpleNamespace(connected=connected, _streams_=RESPONSE_STREAM, waited_s=waited_s)
 
 
 def test_it_imports_no_clock():
@@ -232,7 +232,7 @@ def test_a_request_may_fill_its_limit_exactly(attachment):
     Play(payload=bytes(room), **given).send()
     with pytest.raises(RpcError, match="body_bytes_max") as caught:
         Play(payload=bytes(room + 1), **given)
-    assert caught.value.grpc_code is StatusCode.RESOURCE_EXHAUSTED
+    assert caught.value._grpc_code_ is StatusCode.RESOURCE_EXHAUSTED
 
 
 def test_metadata_may_fill_the_frame_exactly():
@@ -244,7 +244,7 @@ def test_metadata_may_fill_the_frame_exactly():
     play.options.metadata = {"tenant": "green"}
     with pytest.raises(RpcError, match="limit") as caught:
         play.send()
-    assert (caught.value.grpc_code, play.in_flight) == (StatusCode.RESOURCE_EXHAUSTED, 0)
+    assert (caught.value._grpc_code_, play.in_flight) == (StatusCode.RESOURCE_EXHAUSTED, 0)
 
 
 def test_a_request_that_cannot_be_encoded_is_internal_for_grpcio():
@@ -253,7 +253,7 @@ def test_a_request_that_cannot_be_encoded_is_internal_for_grpcio():
     play.options.spec = replace(play.options.spec, encoder=encoder)
     with pytest.raises(RpcError) as caught:
         play.send()
-    assert caught.value.grpc_code is StatusCode.INTERNAL
+    assert caught.value._grpc_code_ is StatusCode.INTERNAL
 
 
 def test_a_call_without_a_controller_has_no_log_id():
@@ -341,8 +341,8 @@ def test_a_one_way_call_ignores_errors_unless_its_server_is_stopping():
 
 def test_a_peer_that_breaks_the_protocol_is_unavailable_for_grpcio():
     garbage = CallFailure(Errno.BAD_RESPONSE, "garbage", sent=True)
-    assert Play().end(garbage).grpc_code is StatusCode.UNAVAILABLE
-    assert Play().end(LATE).grpc_code is None
+    assert Play().end(garbage)._grpc_code_ is StatusCode.UNAVAILABLE
+    assert Play().end(LATE)._grpc_code_ is None
 
 
 @pytest.mark.parametrize(("failure", "text"), [(UNSENT, "refused; down"), (BROKEN, "closed")])
@@ -467,7 +467,7 @@ def test_a_policy_backs_off_unless_the_server_names_the_pause(retries, random, p
 
 def test_a_balancer_that_chooses_nothing_is_asked_again_until_the_deadline():
     play = Play()
-    play.balancer.pick = lambda *_: None
+    play.balancer._pick_ = lambda *_: None
     assert play.route().event.is_set()
     assert play.route() == Retry(0.01)
     assert play.route(9.996).delay_s == pytest.approx(0.004, abs=1e-6)
@@ -484,7 +484,7 @@ def test_grpcio_learns_which_time_ended_the_wait_for_a_list(wait_s, code):
     play.router.registry_error = lambda: shared
     wait = play.route(1.0)
     assert (wait.until_s, play.route(2.0)) == (START_S + wait_s, wait)
-    assert (play.attempts.after_wait(wait).grpc_code, shared.grpc_code) == (code, None)
+    assert (play.attempts.after_wait(wait)._grpc_code_, shared._grpc_code_) == (code, None)
 
 
 def test_a_refused_token_is_tolerated_for_five_seconds():

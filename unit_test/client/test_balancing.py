@@ -63,11 +63,11 @@ def test_keys_are_spread_evenly_only_on_request(trio: Trio, even_keys: bool | No
     names = {parse_endpoint(server.address): named.name for server, named in trio}
     expected = Balancer(random.Random())
     if even_keys:
-        expected.spread_keys_evenly()
-    expected.update(EndpointSet(tuple(names)))
+        expected._spread_keys_evenly_()
+    expected._update_(EndpointSet(tuple(names)))
     with RpcClient(target(trio), balancer=RandomBalancer, even_keys=even_keys) as client:
         for key in map(str, range(30)):
-            assert client.call("Named.who", key=key) == names[expected.pick(0.0, key.encode())]
+            assert client.call("Named.who", key=key) == names[expected._pick_(0.0, key.encode())]
 
 
 @pytest.mark.parametrize("balancer", ["p2c", "round_robin", "random", "weighted", "vnode"])
@@ -115,12 +115,12 @@ def test_settings_limit_how_long_a_failing_server_is_set_aside(
         dead.address, balancer=balancer, set_aside_min_s=700.0, set_aside_max_s=900.0
     )
     with client:
-        chooser = client.route("Named")[0]._balancer  # noqa: SLF001 - no public name has it
-        wait_until(chooser.states)
-        chooser.set_aside(dead, 0.0)
-        assert chooser.next_probe_s == 700.0
-        chooser.probed(dead, 0.0, ok=False)
-        assert chooser.next_probe_s == 900.0
+        chooser = client._route_("Named")[0]._balancer  # noqa: SLF001 - no public name has it
+        wait_until(chooser._states_)
+        chooser._set_aside_(dead, 0.0)
+        assert chooser._next_probe_s_ == 700.0
+        chooser._probed_(dead, 0.0, ok=False)
+        assert chooser._next_probe_s_ == 900.0
 
 
 def test_futures_are_retried_too(trio: Trio) -> None:

@@ -28,7 +28,7 @@ def routed(name="round_robin"):
     loop = SimpleNamespace(post=lambda job: None)
     router = Router("Foo", balancer, RetryBudget(), RetryPolicy(), Random(1), loop, None)
     router.update(EndpointSet(SERVERS))
-    return router, balancer, balancer.states()[0]
+    return router, balancer, balancer._states_()[0]
 
 
 @pytest.mark.parametrize("name", BALANCERS)
@@ -44,18 +44,18 @@ def test_a_mistake_counts_against_no_server(name, error):
     router, _, state = routed(name)
     for _ in range(50):
         router.failed(ONE, error, 1.0, 0.001, False)
-    assert (state.failures, state.breaker.failing) == (0, False)
-    assert FAILED not in (state.results.latest or ())
+    assert (state.failures, state._breaker_.failing) == (0, False)
+    assert FAILED not in (state._results_.latest or ())
 
 
 def test_a_balancer_may_name_its_own_faults():
     router, balancer, state = routed()
-    balancer.faults = (StatusCode.NOT_FOUND,)
+    balancer._faults_ = (StatusCode.NOT_FOUND,)
     for error in (RpcError(StatusCode.UNAVAILABLE, "no database"), NOT_FOUND):
-        assert state.breaker.closed
+        assert state._breaker_.closed
         for _ in range(5):
             router.failed(ONE, error, 1.0, 0.001, False)
-    assert not state.breaker.closed
+    assert not state._breaker_.closed
 
 
 @pytest.mark.parametrize("code", list(StatusCode)[1:])
@@ -64,24 +64,24 @@ def test_an_error_may_look_slow_but_never_fast(code):
     router.succeeded(ONE, 1.0, 0.1, "Foo.x", 0.1)
     router.failed(ONE, RpcError(code, "failed"), 9.0, 0.001, False)
     assert min(balancer.mean_s, state.latency_s(9.0, balancer.mean_s)) >= 0.1
-    assert not any(0.0 <= each < 0.1 for each in state.results.latest)
+    assert not any(0.0 <= each < 0.1 for each in state._results_.latest)
     router.failed(ONE, RpcError(code, "failed"), 9.0, 2.0, False)
     assert state.latency_s(9.0, balancer.mean_s) > 1.0
 
 
 def test_an_outlier_returns_although_its_probes_find_no_item():
     router, _, state = routed()
-    state.results.probe_s = 1.0
+    state._results_.probe_s = 1.0
     for _ in range(50):
         router.failed(ONE, NOT_FOUND, 1.0, 0.001, False)
-    assert state.results.probe_s == float("inf")
+    assert state._results_.probe_s == float("inf")
 
 
 def test_an_answer_of_a_server_that_has_left_is_ignored():
     router, balancer, _ = routed()
     router.update(EndpointSet(SERVERS[1:]))
     router.failed(ONE, NOT_FOUND, 1.0, 5.0, False)
-    assert not any(each.peak_s for each in balancer.states())
+    assert not any(each.peak_s for each in balancer._states_())
 
 
 def test_a_full_connection_sets_its_server_aside():
@@ -89,36 +89,36 @@ def test_a_full_connection_sets_its_server_aside():
     full = RpcError.from_errno(Errno.LIMIT, "8 calls are in flight to 127.0.0.1:1 already")
     for _ in range(5):
         router.failed(ONE, full, 1.0, 0.001, False)
-    assert not state.breaker.closed
+    assert not state._breaker_.closed
 
 
 @pytest.mark.parametrize("gap_s", [0.01, 30.0])
 def test_only_recent_failures_of_the_others_keep_a_server_in_use(gap_s):
     _, balancer, state = routed()
     for call in range(150):
-        balancer.finished(SERVERS[call % len(SERVERS)], call * gap_s, 0.001, False)
-    assert all(each.breaker.closed for each in balancer.states())
+        balancer._finished_(SERVERS[call % len(SERVERS)], call * gap_s, 0.001, False)
+    assert all(each._breaker_.closed for each in balancer._states_())
     for _ in range(10):
-        balancer.finished(ONE, 150 * gap_s + 3.0, 0.001, False)
-    assert not state.breaker.closed
+        balancer._finished_(ONE, 150 * gap_s + 3.0, 0.001, False)
+    assert not state._breaker_.closed
 
 
 def test_a_broken_server_is_ejected_although_the_others_find_no_item():
     router, balancer, state = routed()
     for call in range(100):
-        server = balancer.pick(call / 100)
+        server = balancer._pick_(call / 100)
         error = RpcError(StatusCode.UNKNOWN, "no database") if server == ONE else NOT_FOUND
         router.failed(server, error, call / 100, 0.001, False)
-    assert state.results.probe_s < float("inf")
+    assert state._results_.probe_s < float("inf")
 
 
 def test_a_success_without_a_latency_lowers_the_share_of_errors():
     router, _, state = routed()
     for _ in range(20):
         router.failed(ONE, NOT_FOUND, 1.0, 0.001, False)
-    assert state.error_share > 0.9
+    assert state._error_share_ > 0.9
     router.succeeded(ONE, 1.0, 0.0, "Foo.x", 0.0)
-    assert state.error_share < 0.8
+    assert state._error_share_ < 0.8
 
 
 @pytest.mark.parametrize("name", ["_peers", "_idle", "_places", "_full_count", "declined"])
@@ -132,7 +132,7 @@ def test_a_short_time_out_counts_although_other_calls_take_long():
     call = play.send()
     call.failure = CallFailure(Errno.TIMED_OUT, "late", sent=True)
     assert play.attempts.after(call, START_S + 0.1).errno == Errno.TIMED_OUT
-    assert sum(each.failures for each in play.balancer.states()) == 1
+    assert sum(each.failures for each in play.balancer._states_()) == 1
     assert play.in_flight == 0
 
 

@@ -190,7 +190,7 @@ def test_a_waiting_broadcast_uses_cached_endpoints(foos: dict[str, Foo], tmp_pat
     """The cached list arrives while the broadcast waits; the registry has not answered."""
     found: queue.SimpleQueue[object] = queue.SimpleQueue()
     with RpcClient(f"file://{tmp_path}/none", state_dir=str(tmp_path)) as client:
-        router, _ = client.route("Foo")
+        router, _ = client._route_("Foo")
 
         def caller() -> None:
             try:
@@ -286,7 +286,7 @@ def test_a_broadcast_past_its_deadline_leaves_no_callback(tmp_path: Path) -> Non
     with RpcClient(f"center://{dead_address()}", state_dir=str(tmp_path)) as client:
         with pytest.raises(RpcError):
             client.broadcast("Foo.Sum", [1], timeout_s=0.01)
-        assert not client.route("Foo")[0]._callbacks  # noqa: SLF001 - they would stay for good
+        assert not client._route_("Foo")[0]._callbacks  # noqa: SLF001 - they would stay for good
 
 
 @pytest.fixture

@@ -14,8 +14,8 @@ from libevrpc.net import background_loop
 from unit_test.support.rpc import WAIT_S
 
 ENDS = {
-    "result": lambda future: future.settle(7, None),
-    "error": lambda future: future.settle(None, RpcError(StatusCode.CANCELLED, "by the server")),
+    "result": lambda future: future._settle_(7, None),
+    "error": lambda future: future._settle_(None, RpcError(StatusCode.CANCELLED, "by the server")),
     "cancel": lambda future: future.cancel(),
 }
 
@@ -23,7 +23,7 @@ ENDS = {
 @pytest.fixture
 def future():
     made = CallFuture()
-    made.on_cancel = lambda: made.settle(None, cancel_error()) or True
+    made._on_cancel_ = lambda: made._settle_(None, cancel_error()) or True
     return made
 
 
@@ -77,7 +77,7 @@ def test_it_is_done_as_soon_as_wait_returns_it(future, monkeypatch):
         standard.Future, "set_result", lambda *given: set_result(*given) or checked.wait(WAIT_S)
     )
     with standard.ThreadPoolExecutor(1) as pool:
-        pool.submit(future.settle, 7, None)
+        pool.submit(future._settle_, 7, None)
         assert standard.wait([future], WAIT_S).done == {future}
         assert future.done()
         assert future.result(0.0) == 7
@@ -126,14 +126,14 @@ def test_callbacks_run_in_order_unless_they_are_removed(future):
         future.add_done_callback(seen.append)
     assert future.remove_done_callback(seen.append) == 3
     assert future.running()
-    future.settle(7, None)
+    future._settle_(7, None)
     assert (seen, future.running(), repr(future)) == ([0, 1, 2], False, "<CallFuture finished>")
 
 
 def test_the_first_outcome_counts_and_frees_the_call(future):
-    driver = weakref.ref(future.on_cancel)
-    future.settle(7, None)
-    future.settle(None, cancel_error())
+    driver = weakref.ref(future._on_cancel_)
+    future._settle_(7, None)
+    future._settle_(None, cancel_error())
     assert (future.result(), driver()) == (7, None)
 
 

@@ -23,7 +23,7 @@ def client():
 
 
 def options_of(client, method="Foo.x"):
-    return client.options_and_request(method, (), {})[0]
+    return client._options_and_request_(method, (), {})[0]
 
 
 def on_loop(client, world, action):
@@ -36,7 +36,7 @@ def on_loop(client, world, action):
         except UsageError as error:
             errors.append(str(error))
 
-    client.route("Foo").settings.loop.post(job)
+    client._route_("Foo").settings.loop.post(job)
     world.settle()
     return "".join(errors)
 
@@ -53,18 +53,18 @@ def test_only_so_many_methods_are_kept(client, monkeypatch):
     options_of(client, "Foo.y")
     assert options_of(client) is first
     options_of(client, "Foo.z")
-    assert len(client.default_options) == 1
+    assert len(client._default_options_) == 1
     assert options_of(client).spec is not first.spec
 
 
 def test_the_services_of_a_fixed_list_share_their_servers(client):
     assert client.endpoints() == ()
-    assert client.route("Foo") is client.route("Bar")
+    assert client._route_("Foo") is client._route_("Bar")
     assert client.endpoints() == client.endpoints("Foo") == client.endpoints("Bar") != ()
     assert client.endpoints("Other") == ()
     client.close()
     with pytest.raises(UsageError, match="closed"):
-        client.route("Foo")
+        client._route_("Foo")
 
 
 @pytest.mark.parametrize("way", ["call", "future", "broadcast"])
@@ -80,10 +80,10 @@ def test_a_loop_may_only_make_calls_that_do_not_wait(client, world):
     echo = client.stub(ECHO).Echo
     calls = [partial(each, "Foo.x") for each in (client.call, client.oneway, client.broadcast)]
     calls += [partial(each, request("")) for each in (echo, echo.oneway, echo.broadcast)]
-    for call in (*calls, partial(client.route, "Foo", waits=True)):
+    for call in (*calls, partial(client._route_, "Foo", waits=True)):
         assert "would stop the loop" in on_loop(client, world, call)
     futures = (partial(client.future, "Foo.x"), partial(echo.future, request("")))
-    for call in (*futures, echo.options, partial(client.route, "Foo")):
+    for call in (*futures, echo._options_, partial(client._route_, "Foo")):
         assert not on_loop(client, world, call)
 
 
@@ -95,7 +95,7 @@ def test_a_raw_stream_is_opened_with_one_request(client, requests):
 
 def test_hedges_are_a_percentage_of_the_calls_and_one_more():
     with RpcClient(TARGET, hedge_percent=25) as client:
-        router = client.route("Foo").router
+        router = client._route_("Foo").router
         for _ in range(8):
             router.count_hedged(10.0)
         assert sum(router.may_hedge((), 10.0) for _ in range(20)) == 3
@@ -105,7 +105,7 @@ def test_retries_are_a_percentage_of_the_calls_and_a_hundred_more():
     busy = RpcError.from_errno(Errno.LIMIT, "busy")
     given = {"sent": True, "idempotent": False, "retries": 0, "now_s": 10.0, "deadline_s": 20.0}
     with RpcClient(TARGET, retry_budget_percent=25) as client:
-        router = client.route("Foo").router
+        router = client._route_("Foo").router
         for _ in range(8):
             router.pick(None, (), 10.0)
         assert sum(type(router.next_step(busy, **given)) is Retry for _ in range(120)) == 102
@@ -114,7 +114,7 @@ def test_retries_are_a_percentage_of_the_calls_and_a_hundred_more():
 def test_the_router_reaches_its_registry_until_the_close(client, monkeypatch):
     resolver = Mock(spec=["start", "refresh", "error_state", "close"])
     monkeypatch.setattr(module, "open_resolver", lambda *_: resolver)
-    router = client.route("Foo").router
+    router = client._route_("Foo").router
     router.ask_registry(10.0)
     router.registry_error()
     client.close()
@@ -130,7 +130,9 @@ def test_the_router_reaches_its_registry_until_the_close(client, monkeypatch):
 @pytest.mark.parametrize("is_on_loop", [False, True])
 def test_closing_gives_one_way_calls_a_second_except_on_a_loop(client, world, is_on_loop):
     waits_s = []
-    client.route("Foo").router.drain_oneway = lambda until_s: waits_s.append(until_s - world.now_s)
+    client._route_("Foo").router.drain_oneway = lambda until_s: waits_s.append(
+        until_s - world.now_s
+    )
     if is_on_loop:
         on_loop(client, world, client.close)
     else:

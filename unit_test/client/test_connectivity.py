@@ -122,7 +122,7 @@ def test_no_round_fails_before_the_registry_has_answered(rig):
 
 def test_a_round_ends_when_the_balancer_repeats_a_server(rig):
     rig.list(ONE, TWO)
-    rig.balancer.pick = lambda *_: ONE
+    rig.balancer._pick_ = lambda *_: ONE
     watched = watch(rig)
     rig.answer(UNSENT)
     assert (watched.state(), rig.calls, rig.in_flight) == (State.TRANSIENT_FAILURE, [], 0)

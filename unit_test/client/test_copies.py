@@ -115,7 +115,7 @@ def test_a_proxy_is_loaded_from_its_class_and_three_arguments(client_class, name
 
 def test_a_future_is_pickled_with_its_result():
     future = libevrpc.CallFuture()
-    future.settle(7, None)
+    future._settle_(7, None)
     assert pickle.loads(pickle.dumps(future)).result(0.0) == 7
 
 

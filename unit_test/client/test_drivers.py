@@ -128,7 +128,7 @@ def test_a_call_is_not_hedged_while_it_pauses(rig):
     assert (rig.calls, len(rig.loop.timers)) == ([], 1)
 
 
-@pytest.mark.parametrize("method", ["pick", "finished"])
+@pytest.mark.parametrize("method", ["_pick_", "_finished_"])
 def test_a_balancer_that_raises_ends_all_tries_and_is_logged(rig, method, caplog):
     future = start_hedged(rig)
     rig.loop.run(0.5)
@@ -203,7 +203,7 @@ def test_an_action_runs_at_the_deadline_and_at_the_close(rig):
 def test_an_action_is_dropped_once_its_call_is_done(rig):
     future = Completion()
     when_over(rig.new_options(), rig.clock() + 3.0, future, Mock())
-    future.settle(7, None)
+    future._settle_(7, None)
     assert_nothing_waits(rig)
 
 

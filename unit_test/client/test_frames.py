@@ -40,7 +40,7 @@ def test_hello_is_sent_though_the_first_request_could_not_be_encoded(
     with pytest.raises(RpcError):
         echo(request("x"), controller=noted(70_000))
     echo(request("hello"))
-    (channel,) = client.route("echo.EchoService")[0]._channels.values()  # noqa: SLF001
+    (channel,) = client._route_("echo.EchoService")[0]._channels.values()  # noqa: SLF001
     wait_until(lambda: channel.connection()._heartbeats._schedule)  # noqa: SLF001 - its answer
 
 
@@ -54,7 +54,7 @@ def test_requests_that_cannot_be_encoded_are_not_in_flight(
         for _ in range(10):
             with pytest.raises(RpcError):
                 echo(request("x"), controller=noted(70_000))
-        states = client.route("echo.EchoService")[0]._balancer.states()  # noqa: SLF001
+        states = client._route_("echo.EchoService")[0]._balancer._states_()  # noqa: SLF001
         assert [state.in_flight for state in states] == [0, 0]
 
 

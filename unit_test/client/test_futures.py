@@ -234,7 +234,7 @@ def test_the_balancer_learns_how_long_a_cancelled_call_has_waited(
     """Otherwise a slow server whose calls are all cancelled, or lose to a hedge, looks fast."""
 
     class Noting(RoundRobinBalancer):
-        def finished(self, endpoint: Any, now_s: float, latency_s: float, ok: Any) -> None:
+        def _finished_(self, endpoint: Any, now_s: float, latency_s: float, ok: Any) -> None:
             ends.append((latency_s > 0.0, ok))
 
     ends: list[tuple[bool, bool | None]] = []

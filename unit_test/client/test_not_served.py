@@ -92,7 +92,7 @@ def calls(client, method=BUY, keys=(None,) * 10):
 @pytest.mark.parametrize("keys", [[None] * 10, [str(each) for each in range(60)]])
 def test_one_call_is_retried_and_later_ones_avoid_the_server(connect, either, keys):
     client, asked = connect(*either), []
-    client.route("missing.Shop")[0].refresh = lambda: asked.append(True)
+    client._route_("missing.Shop")[0].refresh = lambda: asked.append(True)
     assert calls(client, keys=keys) == (1, {either[1].address})
     assert asked
 
@@ -183,7 +183,7 @@ def test_a_server_that_gains_the_service_is_called_again(connect, servers):
     client = connect(*servers)
     calls(client)
     servers[0].server.add_object(Shop())
-    router, later_s = client.route("missing.Shop")[0], monotonic() + AVOID_S
+    router, later_s = client._route_("missing.Shop")[0], monotonic() + AVOID_S
     router.released(router.pick_for("missing.Shop", "buy", None, (), later_s)[0], later_s)
     assert len(calls(client)[1]) == 2
     assert not router.redirects
@@ -191,7 +191,7 @@ def test_a_server_that_gains_the_service_is_called_again(connect, servers):
 
 def test_a_server_that_leaves_the_list_during_the_call(connect, servers):
     client = connect(*servers)
-    router = client.route("missing.Shop")[0]
+    router = client._route_("missing.Shop")[0]
     rest = tuple(each for each in router.endpoints() if each.address == servers[1].address)
     router.refresh = lambda: router.update(EndpointSet(rest))
     assert calls(client) == (1, {servers[1].address})

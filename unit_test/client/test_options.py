@@ -73,9 +73,9 @@ def test_a_controller_keeps_nothing_of_an_earlier_outcome():
     error = RpcError(StatusCode.ABORTED, "no", errno=77, details={"of": "error"})
     success = (False, StatusCode.OK, 0)
     for _ in range(2):
-        controller.note_end(error, None, 1, 0.5)
+        controller._note_end_(error, None, 1, 0.5)
         assert outcome_of(controller) == ((True, error.code, 77), ("", 1, 0.5), error.details, b"")
-        controller.note_end(reply, ONE, 2, 1.5)
+        controller._note_end_(reply, ONE, 2, 1.5)
         assert outcome_of(controller) == (success, (ONE.address, 2, 1.5), reply.user_fields, b"a")
     parse(Rig().new_options(), controller)
     assert outcome_of(controller) == (success, ("", 0, 0.0), {}, b"")

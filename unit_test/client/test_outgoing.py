@@ -60,13 +60,13 @@ def test_an_interceptor_cannot_repeat_a_cancelled_call(rig):
 
 def test_a_cancellation_reaches_a_repetition_that_is_just_starting(rig):
     future = start(rig, repeat)
-    pick = rig.balancer.pick
+    pick = rig.balancer._pick_
 
     def cancel_and_pick(*given):
         future.cancel()
         return pick(*given)
 
-    rig.balancer.pick = cancel_and_pick
+    rig.balancer._pick_ = cancel_and_pick
     rig.answer(RAISED)
     assert future.cancelled()
     assert rig.cancelled == rig.calls != []
@@ -95,5 +95,5 @@ def test_only_mistakes_and_interrupts_before_the_call_bypass_the_future(rig, kin
 def test_a_request_that_cannot_be_encoded_raises_but_a_failed_start_does_not(rig):
     with pytest.raises(TypeError):
         start(rig, repeat, request=None)
-    rig.balancer.pick = lambda *_: 1 / 0
+    rig.balancer._pick_ = lambda *_: 1 / 0
     assert type(start(rig, repeat).exception(0.0)) is ZeroDivisionError

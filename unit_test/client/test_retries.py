@@ -159,7 +159,7 @@ def test_requests_that_are_too_long_fail_their_future(serving: Serving) -> None:
 class Broken(Balancer):
     """Fails where a user's own balancer might."""
 
-    def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool) -> None:
+    def _finished_(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool) -> None:
         raise ZeroDivisionError("in a balancer")
 
 
@@ -176,7 +176,7 @@ def test_balancer_that_raises_fails_its_calls_alone(serve: Callable[..., Serving
 class Choiceless(Balancer):
     """Never chooses an endpoint."""
 
-    def pick(
+    def _pick_(
         self, now_s: float, key: bytes | None = None, tried: Collection[Endpoint] = ()
     ) -> Endpoint | None:
         return None
@@ -216,7 +216,7 @@ def test_closed_client_probes_no_more(fake: Callable[..., Fake]) -> None:
         client = RpcClient(f"list://{fake(answer).address},{dead}", balancer="round_robin")
         for _ in range(4):
             client.call("Foo.x")
-        router = client.route("Foo")[0]
+        router = client._route_("Foo")[0]
         wait_until(lambda: router._probe_at_s < float("inf"))  # noqa: SLF001
         client.close()
         router.update(EndpointSet((Endpoint("127.0.0.1", 1),)))  # a registry that is late

@@ -62,9 +62,9 @@ def test_a_cancelled_call_counts_for_neither_side(router: Router, balancer: Rand
         router.failed(ONE, CANCELLED, 10.0, 0.1, broken=False)
         router.failed(TWO, TIMED_OUT, 10.0, 0.1, broken=False)
         router.failed(TWO, CANCELLED, 10.0, 0.1, broken=False)
-    one, two = balancer.states()
-    assert (one.failures, one.breaker.failing) == (0, False)
-    assert not two.breaker.closed  # its failures came in a row
+    one, two = balancer._states_()
+    assert (one.failures, one._breaker_.failing) == (0, False)
+    assert not two._breaker_.closed  # its failures came in a row
 
 
 def test_a_connection_that_breaks_late_does_not_look_slow(
@@ -72,7 +72,7 @@ def test_a_connection_that_breaks_late_does_not_look_slow(
 ) -> None:
     router.succeeded(ONE, 10.0, 0.01, "", 0.0)
     router.failed(ONE, GONE, 40.0, 30.0, broken=True)
-    assert balancer.states()[0].latency_s(40.0, balancer.mean_s) == pytest.approx(0.01)
+    assert balancer._states_()[0].latency_s(40.0, balancer.mean_s) == pytest.approx(0.01)
 
 
 def test_only_a_first_try_that_gets_a_server_earns_retries(router: Router) -> None:
@@ -127,8 +127,8 @@ def test_no_call_is_hedged_without_a_budget(router):
 )
 def test_what_the_balancer_learns_of_an_error(error, broken, latency_s, verdict, is_compared):
     rig = Rig()
-    finished = spy(rig.balancer, "finished")
-    compare = spy(rig.balancer, "compare")
+    finished = spy(rig.balancer, "_finished_")
+    compare = spy(rig.balancer, "_compare_")
     rig.router.failed(ONE, error, 10.0, 2.0, broken)
     finished.assert_called_once_with(ONE, 10.0, latency_s, verdict)
     assert [each.args for each in compare.call_args_list] == [(ONE, 10.0, FAILED)] * is_compared
@@ -136,8 +136,8 @@ def test_what_the_balancer_learns_of_an_error(error, broken, latency_s, verdict,
 
 def test_what_the_balancer_learns_of_other_ends():
     rig = Rig()
-    finished = spy(rig.balancer, "finished")
-    compare = spy(rig.balancer, "compare")
+    finished = spy(rig.balancer, "_finished_")
+    compare = spy(rig.balancer, "_compare_")
     rig.router.succeeded(ONE, 10.0, 2.0, "x", 3.0)
     rig.router.released(ONE, 10.0)
     rig.router.cut_short(ONE, "x", 10.0, 1.0, 30.0)
@@ -267,7 +267,7 @@ def test_a_closed_router_keeps_no_hook_alive(router, hook):
 
 def test_missing_tags_are_not_judged_by_a_cached_or_empty_list(caplog):
     rig = Rig()
-    rig.balancer.prefer_tags = ("east",)
+    rig.balancer._prefer_tags_ = ("east",)
     rig.list(ONE, cached=True)
     rig.list()
     assert not caplog.messages
@@ -341,7 +341,7 @@ def test_a_server_is_pinged_until_it_answers_and_is_not_stopping(outcome, alive,
     ping = rig.answer(outcome)
     assert (ping.endpoint, ping.deadline_s) == (ONE, rig.clock() + 1.0)
     assert f"probe peer={ONE.address} alive={alive}" in caplog.messages
-    assert rig.balancer.states()[0].breaker.closed is alive
+    assert rig.balancer._states_()[0]._breaker_.closed is alive
     rig.loop.run(0.2)
     assert len(rig.calls) == (0 if alive else 1)
 

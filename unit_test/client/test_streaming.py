@@ -57,7 +57,7 @@ def test_a_stream_that_has_ended_before_its_call_is_forgotten_too(rig):
     options = options_for(rig, UNARY)
     options.scope = Mock()
     stream = new_stream(options)
-    stream.end(DENIED)
+    stream._end_(DENIED)
     offer_stream(stream, options, b"")
     options.scope.forget.assert_called_once()
 
@@ -69,14 +69,14 @@ def test_only_the_call_of_an_accepted_raw_stream_outlives_it(rig, streams, conne
     stream = new_stream(options)
     offer_stream(stream, options, b"")
     stream.connected = connected
-    stream.end(None)
+    stream._end_(None)
     assert (not rig.cancelled) == (connected and streams == UNARY)
 
 
 def test_an_upload_fails_with_its_stream(rig):
     exchange = Exchange(options_for(rig, REQUEST_STREAM), None)
     future = start_upload(exchange, [], here=True)
-    exchange.stream.end(DENIED)
+    exchange.stream._end_(DENIED)
     assert future.exception(0.0) is DENIED
     assert not exchange.cancel()
 
@@ -104,14 +104,14 @@ def test_an_exit_from_the_requests_ends_the_call_and_the_main_thread(rig):
 def test_requests_are_sent_by_a_thread_that_cannot_delay_the_exit(rig, threads):
     with StreamCall(Exchange(options_for(rig, BOTH_STREAMS), None), []) as call:
         assert [each.daemon for each in threads] == [True]
-        assert not call.exchange.stream.takes_turns
+        assert not call._exchange_.stream.takes_turns
     assert rig.cancelled == rig.calls != []
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_only_a_running_call_needs_a_thread_when_it_is_dropped(rig, threads, has_ended):
     call = StreamCall(Exchange(options_for(rig, BOTH_STREAMS), None))
-    assert call.exchange.stream.takes_turns
+    assert call._exchange_.stream.takes_turns
     if has_ended:
         assert call.cancel()
     del call

@@ -125,7 +125,7 @@ def test_long_calls_need_no_loop(world, slow, callers, block_loop, monkeypatch, 
 
 def test_the_pause_of_a_coroutine_needs_no_other_loop(world, slow, block_loop):
     class Choosy(RoundRobinBalancer):
-        def pick(self, *given):
+        def _pick_(self, *given):
             return None
 
     async def run():
@@ -210,7 +210,7 @@ def test_a_call_pauses_while_its_balancer_chooses_no_server(world, serve):
     asked = []
 
     class Choosy(RoundRobinBalancer):
-        def pick(self, *given):
+        def _pick_(self, *given):
             asked.append(given)
             assert len(asked) < 20
 

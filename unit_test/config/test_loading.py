@@ -26,4 +26,4 @@ def test_equal_settings_keep_their_own_origins(tmp_path):
     places = [{"timeout_s": f"{path}:2"} for path in files] + [{}, {}]
     for made in (loaded, [adjusted(each, {"tls": "required"}) for each in loaded]):
         assert [each.places() for each in made] == places
-        assert ["timeout_s" in each.given_names() for each in made] == [True, True, True, False]
+        assert ["timeout_s" in each._given_names_() for each in made] == [True, True, True, False]

@@ -260,11 +260,11 @@ def test_config_file_holds_every_setting_with_its_default(section: str, tmp_path
     text = (CONFIG / f"{section}.ini").read_text()
     assert text == "\n".join(lines_of(section)) + "\n", "run: python tools/generate/settings.py"
     shipped = load_settings(KINDS[section], config=CONFIG / f"{section}.ini", environ={})
-    assert not shipped.given_names(), "a value that is given would win over that of an edition"
+    assert not shipped._given_names_(), "a value that is given would win over that of an edition"
     (tmp_path / "all.ini").write_text(re.sub(r"^#(?=\w)", "", text, flags=re.MULTILINE))
     uncommented = load_settings(KINDS[section], config=tmp_path / "all.ini", environ={})
     assert uncommented == KINDS[section]()
-    assert uncommented.given_names() == rules_of(KINDS[section]).keys()
+    assert uncommented._given_names_() == rules_of(KINDS[section]).keys()
 
 
 def test_the_names_of_balancers_are_those_there_are() -> None:

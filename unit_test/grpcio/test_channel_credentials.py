@@ -197,7 +197,7 @@ def test_secrets_are_bytes_and_are_not_shown():
 def test_channels_share_a_context_until_the_default_roots_change(tmp_path, monkeypatch):
     (roots := tmp_path / "roots.pem").write_bytes(trustme.CA().cert_pem.bytes())
     monkeypatch.setenv("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", str(roots))
-    first, second = (ours.ssl_channel_credentials().ssl_context("grpc") for _ in range(2))
+    first, second = (ours.ssl_channel_credentials()._ssl_context_("grpc") for _ in range(2))
     assert first is second
     roots.write_bytes(CA.cert_pem.bytes() + b"\n")
     with (
@@ -212,4 +212,4 @@ def test_credentials_of_grpcio_trust_the_roots_that_it_ships(monkeypatch):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
     theirs = ours.composite_channel_credentials(grpc.ssl_channel_credentials())
-    assert len(theirs.ssl_context("grpc").get_ca_certs()) > 50
+    assert len(theirs._ssl_context_("grpc").get_ca_certs()) > 50

@@ -616,7 +616,7 @@ def test_the_readiness_follows_the_programs_health_service(run, servicer):
         from grpc_health.v1 import health, health_pb2_grpc
 
         async def until(is_ready):
-            while bool(server.rpc_host.parts.membership.why_not_ready()) == is_ready:
+            while bool(server._rpc_host_.parts.membership.why_not_ready()) == is_ready:
                 await asyncio.sleep(0.01)
             print(is_ready)
 

@@ -249,7 +249,7 @@ def test_pages_show_error_texts_only_on_request(site, aio, asked_by, tmp_path, m
     assert site.status() == ("ABORTED", "card7")
     pages = site.server.rpc_server.pages
     for kind in ("text/plain", "text/html", "application/json"):
-        paths = (*pages.monitors, *pages.routes, *pages.probes, "/rpcz?filter=card")
+        paths = (*pages._monitors_, *pages._routes_, *pages._probes_, "/rpcz?filter=card")
         texts = {path: over_http(site.address, "GET", path, Accept=kind) for path in paths}
         assert "ABORTED" in texts["/rpcz"]
         assert ("ABORTED" in texts["/rpcz?filter=card"]) == (asked_by != "nobody")

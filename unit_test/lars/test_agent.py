@@ -211,7 +211,7 @@ def test_no_call_fails_while_the_agent_is_frozen_killed_and_restarted(site):
             step()
             for _ in range(50):
                 client.call("Host.work")
-        router, _ = client.route("Host")
+        router, _ = client._route_("Host")
         wait_until(lambda: client.call("Host.work") or "no route" in str(router.registry_error()))
         (new,) = start_hosts(site, 1)
         site.routes(service.address)

@@ -161,12 +161,12 @@ def test_a_host_that_is_added_again_starts_anew():
 def test_the_balancer_probes_but_not_with_a_retry():
     bad, one, two = endpoints = tuple(Endpoint("127.0.0.1", port) for port in (1, 2, 3))
     balancer = LarsBalancer(random.Random(1))
-    balancer.update(EndpointSet(endpoints))
+    balancer._update_(EndpointSet(endpoints))
     for _ in range(10):
-        balancer.finished(bad, 0.0, 0.0, False)
-        balancer.finished(one, 0.0, 0.0, None)
-    assert Counter(balancer.pick(0.0) for _ in range(22)) == {bad: 2, one: 10, two: 10}
-    assert {balancer.pick(0.0, None, [one]) for _ in range(22)} == {two}
+        balancer._finished_(bad, 0.0, 0.0, False)
+        balancer._finished_(one, 0.0, 0.0, None)
+    assert Counter(balancer._pick_(0.0) for _ in range(22)) == {bad: 2, one: 10, two: 10}
+    assert {balancer._pick_(0.0, None, [one]) for _ in range(22)} == {two}
 
 
 def test_one_alert_for_each_episode(monkeypatch):

@@ -138,7 +138,7 @@ def through_chain(acts, repeatable, failing_check, steps):
                 again = leave(chain, call, None, check)
     except Exception as error:  # noqa: BLE001 - it is compared
         log.append(repr(error))
-    return [*log, call.response, len(call.entered), call.repeats_left]
+    return [*log, call.response, len(call._entered_), call._repeats_left_]
 
 
 @needs_all_c
@@ -215,11 +215,11 @@ def test_an_awaited_call_ends_although_its_controller_fails(monkeypatch):
     monkeypatch.setattr(drivers.log, "disabled", True)  # a record would keep the loop alive
 
     def fail_once(*given):
-        monkeypatch.setattr(ClientController, "note_end", lambda *_: None)
+        monkeypatch.setattr(ClientController, "_note_end_", lambda *_: None)
         raise MemoryError
 
     async def use(method):
-        monkeypatch.setattr(ClientController, "note_end", fail_once)
+        monkeypatch.setattr(ClientController, "_note_end_", fail_once)
         with pytest.raises(RpcError, match="MemoryError"):
             await asyncio.wait_for(method(request("a"), controller=ClientController()), WAIT_S)
 

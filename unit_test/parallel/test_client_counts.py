@@ -102,7 +102,7 @@ def test_the_endpoints_can_be_read_while_a_route_is_added(monkeypatch):
             return iterator
 
     with RpcClient("127.0.0.1:1") as client:
-        monkeypatch.setattr(client, "_routes", GrowingRoutes(first=client.route("first")))
+        monkeypatch.setattr(client, "_routes", GrowingRoutes(first=client._route_("first")))
         assert client.endpoints() == (Endpoint("127.0.0.1", 1),)
 
 
@@ -121,13 +121,13 @@ def test_arguments_can_be_written_while_a_type_is_registered(monkeypatch):
 def test_no_thread_can_find_a_schema_of_gob_whose_parts_are_incomplete(monkeypatch):
     class Known(dict):
         def setdefault(self, hint, made):
-            definitions.extend(each.schema.definition for each in made.fields)
+            definitions.extend(each.schema._definition_ for each in made._fields_)
             return super().setdefault(hint, made)
 
     definitions = []
     monkeypatch.setattr(schema, "_KNOWN", Known())
     outer = schema.schema_of(make_dataclass("Outer", [("inner", make_dataclass("Inner", []))]))
-    assert definitions == [outer.fields[0].schema.definition]
+    assert definitions == [outer._fields_[0].schema._definition_]
 
 
 def test_a_closing_client_misses_no_bytes_that_a_send_is_just_moving():

@@ -126,7 +126,7 @@ def test_a_controller_of_mprpc_may_be_reset_while_it_is_cancelled(race):
     for _ in race.schedules("mprpc"):
         cancels = []
         controller = MprpcController()
-        controller.set_call(Future())
+        controller._set_call_(Future())
         race.run(controller.StartCancel, controller.Reset)
         assert len(cancels) <= 1
 

@@ -23,7 +23,7 @@ def test_a_callback_of_a_future_runs_once(race):
     for _ in race.schedules(pauses=2):
         ran = []
         future = CallFuture()
-        race.run(partial(future.settle, 1, None), partial(future.add_done_callback, ran.append))
+        race.run(partial(future._settle_, 1, None), partial(future.add_done_callback, ran.append))
         assert ran == [future]
 
 
@@ -38,7 +38,7 @@ def test_a_waiter_sees_only_the_first_result_of_a_future(race, wait):
     for _ in race.schedules():
         future = CallFuture()
         seen, *_ = race.run(
-            waited, partial(future.settle, 1, None), partial(future.settle, 2, None)
+            waited, partial(future._settle_, 1, None), partial(future._settle_, 2, None)
         )
         assert seen == future.result()
 
@@ -53,7 +53,7 @@ def test_a_callback_finds_the_outcome_in_the_standard_future_too(race, error):
     for _ in race.schedules("client/future"):
         seen = []
         future = CallFuture()
-        race.run(partial(future.settle, None, error), partial(future.add_done_callback, look))
+        race.run(partial(future._settle_, None, error), partial(future.add_done_callback, look))
         assert seen == [(True, True, error)]
 
 
@@ -97,5 +97,5 @@ def test_a_cancel_of_mprpc_reaches_a_call_that_begins(race):
         ran = []
         controller = MprpcController()
         future = SimpleNamespace(cancel=partial(ran.append, 1))
-        race.run(controller.StartCancel, partial(controller.set_call, future))
+        race.run(controller.StartCancel, partial(controller._set_call_, future))
         assert ran

@@ -81,7 +81,7 @@ class LoneTable:
         self.closed.append(reason)
 
     def open_stream(self, request):
-        return mock.Mock(streams=request.streams, on_end=[])
+        return mock.Mock(_streams_=request.streams, _on_end_=[])
 
     def call_at(self, at_s, callback):
         self.timers.append(SimpleNamespace(at_s=at_s, callback=callback))

@@ -116,7 +116,7 @@ def test_a_generator_that_yields_after_an_abort_is_closed_and_sends_nothing(worl
 @pytest.mark.parametrize(("last", "failed"), [(None, False), (b"long", True)])
 def test_a_non_blocking_stream_ends_with_none_or_an_unsendable_message(world, caplog, last, failed):
     call = LoneTable(world, streams=RESPONSE_STREAM).admit(streams=RESPONSE_STREAM)
-    call.stream.check_length.side_effect = [None, RpcError(StatusCode.INTERNAL, "too long")]
+    call.stream._check_length_.side_effect = [None, RpcError(StatusCode.INTERNAL, "too long")]
     start_non_blocking(lambda send: (send(b"a"), send(last)), call.new_controller(), bytes.upper)
     call.stream.send.assert_called_once_with(b"A")
     assert (call.ended, call.failed, "too long" in caplog.text) == (True, failed, failed)

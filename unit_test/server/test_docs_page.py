@@ -174,7 +174,7 @@ def test_a_program_keeps_its_own_page_and_service():
 
 def test_a_withheld_page_has_no_link():
     with testing.serve(Shop()) as served:
-        served.server.pages.withhold("docs")
+        served.server.pages._withhold_("docs")
         assert get(served.address, "/docs")[0] == 404
         assert 'href="docs"' not in get(served.address, "/status", Accept="text/html")[1]
 

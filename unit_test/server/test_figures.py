@@ -43,7 +43,7 @@ def test_the_pages_add_up_the_processes(monkeypatch):
         for number, (served, each) in enumerate(zip((one, two), pages, strict=True), 1):
             each.child = ChildPlace(number, served.address, [], gather, lambda: None)
             own = Metric("gauge", "own", "", ("process",), {("mine",): number})
-            served.server.pages.metrics.append(lambda own=own: [own])
+            served.server.pages._metrics_.append(lambda own=own: [own])
             served.client.future("Work.run", number - 1).exception()
         one.server.set_ready(False)
         found, status = samples(one.address), report(one.address, "/status")

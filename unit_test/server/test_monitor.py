@@ -147,7 +147,7 @@ def test_slow_pages_and_readers_block_no_loop(rpc_serve, monkeypatch):
         gate.wait(WAIT_S)
         return HttpReply.text(200, "x" * 2**20)
 
-    served.server.pages.monitors["/long"] = MonitorPage(page)
+    served.server.pages._monitors_["/long"] = MonitorPage(page)
     with closing(Raw(served.address).sock) as sock:
         sock.sendall(b"GET /long HTTP/1.1\r\nHost: a\r\n\r\n" * 20)
         wait_until(lambda: made)

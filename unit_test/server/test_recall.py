@@ -130,7 +130,7 @@ def test_calls_stay_if_their_client_cannot_run_them_elsewhere(world, node, reaso
 def test_calls_stay_if_the_other_server_is_known_to_be_unable(world, node, reason):
     first, second = node().block(), node()
     with client_of(first, second) as client:
-        futures, router = start(client, 3), client.route("Work")[0]
+        futures, router = start(client, 3), client._route_("Work")[0]
         other = next(each for each in router.endpoints() if each.address == second.server.address)
         if reason == "fails":
             router.failed(other, RpcError(StatusCode.UNKNOWN, "no database"), 0.0, 0.0, False)

@@ -84,8 +84,8 @@ def shop(rpc_serve, monkeypatch):
 def page(served, path, accept="application/json"):
     pages = served.server.pages
     request = HttpRequest(SimpleNamespace(path=path, query="", headers={"accept": accept}), b"")
-    reply = (pages.probes.get(path) or pages.monitors[path].make)(request)
-    if path in pages.probes:
+    reply = (pages._probes_.get(path) or pages._monitors_[path].make)(request)
+    if path in pages._probes_:
         return reply.status
     return json.loads(reply.body) if "json" in accept else reply.body.decode()
 

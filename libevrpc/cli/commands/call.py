@@ -168,7 +168,7 @@ class ObjectCall:
         spec, request = self._spec(client), (self.positional, self.named)
 
         def options(controller: ClientController | None) -> CallOptions:
-            return client.call_options(spec, None, controller, None, None)
+            return client._call_options_(spec, None, controller, None, None)
 
         return BoundCall(
             lambda controller=None: outgoing.run(options(controller), request),
@@ -179,11 +179,11 @@ class ObjectCall:
         self, client: RpcClient, timeout_s: float | None, controller: ClientController
     ) -> StreamCall[Any, Any]:
         """See `ProtobufCall.stream`."""
-        options = client.call_options(self._spec(client), timeout_s, controller, None, None)
+        options = client._call_options_(self._spec(client), timeout_s, controller, None, None)
         return StreamCall(Exchange(options, (self.positional, self.named)))
 
     def _spec(self, client: RpcClient) -> MethodSpec:
-        spec = client.client_protocol.object_spec(self.method, self.content_type, None)
+        spec = client._client_protocol_.object_spec(self.method, self.content_type, None)
         return spec.streaming(Streams(False, self.streams))
 
     def to_json(self, response: Any) -> Any:

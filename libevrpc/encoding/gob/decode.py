@@ -67,9 +67,9 @@ class _Readers:
 
     def reader(self, type_id: int, want: Schema) -> _Read:
         """Return the function that reads values of `type_id` for `want`."""
-        while want.kind is Kind.POINTER:
-            assert want.elem is not None
-            want = want.elem
+        while want._kind_ is Kind.POINTER:
+            assert want._elem_ is not None
+            want = want._elem_
         key = (type_id, want)
         readers = self._table.readers
         known = readers.get(key) or self._new.get(key)
@@ -88,27 +88,27 @@ class _Readers:
 
     def _made(self, sent: StreamType, want: Schema) -> _Read:
         kind = sent.kind
-        loose = want.kind is Kind.INTERFACE
+        loose = want._kind_ is Kind.INTERFACE
         if kind is Kind.INTERFACE:
             return _interface(self._table, want)
         basic = _BASIC.get(kind)
-        fits = loose or want.kind is kind or any({want.kind, kind} <= each for each in _ALIKE)
+        fits = loose or want._kind_ is kind or any({want._kind_, kind} <= each for each in _ALIKE)
         if basic is not None and fits:
-            unsigned = want.kind is Kind.UINT and kind is Kind.INT
+            unsigned = want._kind_ is Kind.UINT and kind is Kind.INT
             return _read_natural if unsigned else basic[want is _SKIPPED]
-        if kind in _LISTS and (loose or want.kind in _LISTS):
+        if kind in _LISTS and (loose or want._kind_ in _LISTS):
             return self._list(sent, want)
-        if kind is Kind.MAP and (loose or want.kind is Kind.MAP):
+        if kind is Kind.MAP and (loose or want._kind_ is Kind.MAP):
             return self._map(sent, want)
-        if kind is Kind.STRUCT and (loose or want.kind is Kind.STRUCT):
+        if kind is Kind.STRUCT and (loose or want._kind_ is Kind.STRUCT):
             return self._record(sent, want) if loose else self._struct(sent, want)
-        raise GobError(f"received {with_article(sent.shown)}, expected {want.shown}")
+        raise GobError(f"received {with_article(sent.shown)}, expected {want._shown_}")
 
     def _list(self, sent: StreamType, want: Schema) -> _Read:
-        read = self.reader(sent.elem, _part(want, want.elem))
+        read = self.reader(sent.elem, _part(want, want._elem_))
         fixed = sent.length if sent.kind is Kind.ARRAY else None
-        wanted = want.length if want.kind is Kind.ARRAY else None
-        make = want.make or list
+        wanted = want._length_ if want._kind_ is Kind.ARRAY else None
+        make = want._make_ or list
 
         def read_list(cursor: Cursor) -> Any:
             count = cursor.count()
@@ -130,8 +130,8 @@ class _Readers:
         return skip_list if want is _SKIPPED else read_list
 
     def _map(self, sent: StreamType, want: Schema) -> _Read:
-        read_key = self.reader(sent.key, _part(want, want.key))
-        read_item = self.reader(sent.elem, _part(want, want.elem))
+        read_key = self.reader(sent.key, _part(want, want._key_))
+        read_item = self.reader(sent.elem, _part(want, want._elem_))
 
         def read_map(cursor: Cursor) -> dict[Any, Any]:
             cursor.enter()
@@ -177,7 +177,7 @@ class _Readers:
 
     def _struct(self, sent: StreamType, want: Schema) -> _Read:
         """Return the function that reads a struct as the schema's dataclass."""
-        wanted = {field.name: field for field in want.fields}
+        wanted = {field.name: field for field in want._fields_}
         parts = []
         known = set()
         for name, type_id in sent.fields:
@@ -190,12 +190,12 @@ class _Readers:
         blanks = [
             (
                 field.attribute,
-                field.schema.weight,
-                (None if field.name in known else field.make_default) or field.schema.zero,
+                field.schema._weight_,
+                (None if field.name in known else field.make_default) or field.schema._zero_,
             )
-            for field in want.fields
+            for field in want._fields_
         ]
-        make = want.make
+        make = want._make_
         assert make is not None
         self._table.sources[want] = sent
 
@@ -210,7 +210,7 @@ class _Readers:
             try:
                 return make(**found)
             except (TypeError, ValueError) as exc:
-                raise GobError(f"{want.name} refuses this: {exc}") from None
+                raise GobError(f"{want._name_} refuses this: {exc}") from None
 
         return read_struct
 

@@ -83,25 +83,25 @@ class GobWriter:
     def framed(self, schema: Schema, content: EncodedValue) -> bytes:
         """Return what `encode_value` made as a message, after definitions of its new types."""
         out = bytearray()
-        for part in (schema, *content.inner):
+        for part in (schema, *content._inner_):
             self._define(part, out)
-        put_uint(out, len(content.data))
-        out += content.data
+        put_uint(out, len(content._data_))
+        out += content._data_
         return bytes(out)
 
     def _define(self, schema: Schema, out: bytearray) -> None:
         waiting = [schema]
         while waiting:
             part = waiting.pop()
-            if part.kind is not Kind.POINTER:
-                if part.type_id in self._defined or not part.definition:
+            if part._kind_ is not Kind.POINTER:
+                if part._type_id_ in self._defined or not part._definition_:
                     continue
-                self._defined.add(part.type_id)
-                if self._peer is not None and part.kind is Kind.STRUCT:
+                self._defined.add(part._type_id_)
+                if self._peer is not None and part._kind_ is Kind.STRUCT:
                     part = _as_peer_has_it(part, self._peer)
-                put_uint(out, len(part.definition))
-                out += part.definition
-            waiting.extend(reversed(part.needs))
+                put_uint(out, len(part._definition_))
+                out += part._definition_
+            waiting.extend(reversed(part._needs_))
 
 
 # A Go type that encodes itself, such as `time.Time`, arrives as bytes, and Go accepts no `[]byte`
@@ -119,37 +119,37 @@ def _as_peer_has_it(schema: Schema, table: TypeTable) -> Schema:
     ids = dict(source.fields)
     types = [
         _fitted(field.schema, table.types.get(ids.get(field.name, 0)), table)
-        for field in schema.fields
+        for field in schema._fields_
     ]
     return refitted(schema, types)
 
 
 def _fitted(schema: Schema, sent: StreamType | None, table: TypeTable) -> Schema:
     """Return `schema` with the self-encoded types of `sent` where it has bytes."""
-    if schema.kind is Kind.POINTER:
-        assert schema.elem is not None
-        return _fitted(schema.elem, sent, table)
+    if schema._kind_ is Kind.POINTER:
+        assert schema._elem_ is not None
+        return _fitted(schema._elem_, sent, table)
     if sent is None:
         return schema
-    if schema.kind is Kind.BYTES and sent.kind in SELF_ENCODED:
+    if schema._kind_ is Kind.BYTES and sent.kind in SELF_ENCODED:
         return schema_of(SELF_ENCODED[sent.kind])
-    if schema.kind is not sent.kind or schema.kind not in _GENERICS:
+    if schema._kind_ is not sent.kind or schema._kind_ not in _GENERICS:
         return schema
-    parts = zip(schema.needs, sent.needs, strict=True)
+    parts = zip(schema._needs_, sent.needs, strict=True)
     inner = tuple(_fitted(part, table.types.get(type_id), table) for part, type_id in parts)
-    if inner == schema.needs:
+    if inner == schema._needs_:
         return schema
-    return schema_of(GenericAlias(_GENERICS[schema.kind], inner * (schema.length or 1)))
+    return schema_of(GenericAlias(_GENERICS[schema._kind_], inner * (schema._length_ or 1)))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EncodedValue:
     """Holds the result of `encode_value`, which `GobWriter.framed` turns into a message."""
 
-    # `data` is the type id and the value. `inner` has the types of the interface values in it.
+    # `_data_` is the type id and the value. `_inner_` has the types of the interface values in it.
 
-    data: bytes
-    inner: tuple[Schema, ...]
+    _data_: bytes
+    _inner_: tuple[Schema, ...]
 
 
 def encode_value(schema: Schema, value: Any) -> EncodedValue:
@@ -255,13 +255,13 @@ class _Output:
 def _put_top(output: _Output, schema: Schema, value: Any) -> None:
     """Append type id and value: the content of a message, and of an interface value."""
     value = _bare(value)
-    while schema.kind is Kind.POINTER:
-        assert schema.elem is not None
-        schema = schema.elem
+    while schema._kind_ is Kind.POINTER:
+        assert schema._elem_ is not None
+        schema = schema._elem_
         if value is None:
-            raise GobError(f"None has no type of its own: {with_article(schema.shown)} is wanted")
-    output.out += schema.head
-    _PUT[schema.kind](output, schema, value)
+            raise GobError(f"None has no type of its own: {with_article(schema._shown_)} is wanted")
+    output.out += schema._head_
+    _PUT[schema._kind_](output, schema, value)
 
 
 def _bare(value: Any) -> Any:
@@ -325,74 +325,74 @@ def _put_string(output: _Output, schema: Schema, value: Any) -> None:
 def _put_list(output: _Output, schema: Schema, value: Any) -> None:
     if not isinstance(value, list | tuple):
         raise _unfit(schema, value)
-    if schema.kind is Kind.ARRAY and len(value) != schema.length:
-        raise GobError(f"{len(value)} elements in {with_article(schema.shown)}")
-    assert schema.elem is not None
+    if schema._kind_ is Kind.ARRAY and len(value) != schema._length_:
+        raise GobError(f"{len(value)} elements in {with_article(schema._shown_)}")
+    assert schema._elem_ is not None
     put_uint(output.out, len(value))
     _enter(output)
     for item in value:
-        _put_inner(output, schema.elem, item)
+        _put_inner(output, schema._elem_, item)
     output.depth += 1
 
 
 def _put_map(output: _Output, schema: Schema, value: Any) -> None:
     if not isinstance(value, dict):
         raise _unfit(schema, value)
-    assert schema.key is not None
-    assert schema.elem is not None
+    assert schema._key_ is not None
+    assert schema._elem_ is not None
     put_uint(output.out, len(value))
     _enter(output)
     for key, item in value.items():
-        _put_inner(output, schema.key, key)
-        _put_inner(output, schema.elem, item)
+        _put_inner(output, schema._key_, key)
+        _put_inner(output, schema._elem_, item)
     output.depth += 1
 
 
 def _put_inner(output: _Output, schema: Schema, value: Any) -> None:
     """Append an element; unlike a field, it is written even if it is zero."""
-    while schema.kind is Kind.POINTER:
-        assert schema.elem is not None
-        schema = schema.elem
+    while schema._kind_ is Kind.POINTER:
+        assert schema._elem_ is not None
+        schema = schema._elem_
         if value is None:
-            raise GobError(f"None in a list or a map of {schema.shown}: gob cannot express that")
-    _PUT[schema.kind](output, schema, value)
+            raise GobError(f"None in a list or a map of {schema._shown_}: gob cannot express that")
+    _PUT[schema._kind_](output, schema, value)
 
 
 def _put_struct(output: _Output, schema: Schema, value: Any) -> None:
-    if schema.make is dict:
+    if schema._make_ is dict:
         if not isinstance(value, SimpleNamespace):
             raise _unfit(schema, value)
         value = SimpleNamespace(**{name: _bare(part) for name, part in vars(value).items()})
-    elif type(value) is not schema.make:
+    elif type(value) is not schema._make_:
         raise _unfit(schema, value)
     _enter(output)
     last = -1
-    for place, field in enumerate(schema.fields):
+    for place, field in enumerate(schema._fields_):
         item = getattr(value, field.attribute, None)
         try:
             if _put_field(output, field.schema, place - last, item):
                 last = place
         except GobError as exc:
-            raise GobError(f"{schema.name or 'struct'}.{field.name}: {exc}") from None
+            raise GobError(f"{schema._name_ or 'struct'}.{field.name}: {exc}") from None
     output.out.append(0)
     output.depth += 1
 
 
 def _put_field(output: _Output, schema: Schema, step: int, value: Any) -> bool:
     """Append the distance from the last field, and the field; False: it is zero and left out."""
-    may_be_left_out = schema.kind not in _NEVER_LEFT_OUT
-    while schema.kind is Kind.POINTER:
+    may_be_left_out = schema._kind_ not in _NEVER_LEFT_OUT
+    while schema._kind_ is Kind.POINTER:
         if value is None:
             return False
-        assert schema.elem is not None
-        schema = schema.elem
-    if value is None and schema.kind is Kind.INTERFACE:
+        assert schema._elem_ is not None
+        schema = schema._elem_
+    if value is None and schema._kind_ is Kind.INTERFACE:
         return False
     out = output.out
     before = len(out)
     put_uint(out, step)
     start = len(out)
-    _PUT[schema.kind](output, schema, value)
+    _PUT[schema._kind_](output, schema, value)
     if may_be_left_out and out.count(0, start) == len(out) - start <= _ZERO_MAX:
         del out[before:]
         return False
@@ -414,7 +414,7 @@ def _put_interface(output: _Output, schema: Schema, value: Any) -> None:
     _put_top(inner, actual, value)
     # the type id stands before the length of the rest
     id_bytes = bytearray()
-    put_int(id_bytes, actual.type_id)
+    put_int(id_bytes, actual._type_id_)
     output.out += id_bytes
     put_uint(output.out, len(inner.out) - len(id_bytes))
     output.out += inner.out[len(id_bytes) :]
@@ -427,19 +427,19 @@ def _registered_name(schema: Schema) -> str:
     Raises:
         GobError: Go does not register it by itself, and its class has no name for it.
     """
-    if schema.kind is Kind.STRUCT:
-        name = getattr(schema.make, "__gob_name__", "")
+    if schema._kind_ is Kind.STRUCT:
+        name = getattr(schema._make_, "__gob_name__", "")
         if not name:
             raise GobError(
-                f"{schema.name or 'a struct'} in an interface value needs the name that Go"
+                f"{schema._name_ or 'a struct'} in an interface value needs the name that Go"
                 ' registers it under: a class attribute such as __gob_name__ = "main.Args"'
             )
         return str(name)
-    basic = schema.elem if schema.kind is Kind.SLICE else schema
+    basic = schema._elem_ if schema._kind_ is Kind.SLICE else schema
     assert basic is not None
-    name = _GO_NAMES.get(basic.type_id, "")
-    if not name or (basic is not schema and basic.kind is Kind.BYTES):
-        shown = schema.shown
+    name = _GO_NAMES.get(basic._type_id_, "")
+    if not name or (basic is not schema and basic._kind_ is Kind.BYTES):
+        shown = schema._shown_
         raise GobError(
             f"an interface value cannot hold {with_article(shown)}: by itself Go registers lists of"
             " bool, int, Uint, float, complex and str alone. Any type that the Go program registers"
@@ -455,7 +455,7 @@ def _enter(output: _Output) -> None:
 
 
 def _unfit(schema: Schema, value: Any) -> GobError:
-    return GobError(f"{short_repr(value)} is no {schema.shown}")
+    return GobError(f"{short_repr(value)} is no {schema._shown_}")
 
 
 _PUT: dict[Kind, _Put] = {

@@ -22,6 +22,7 @@ from enum import Enum, auto
 from itertools import count
 from typing import Annotated, Any, ForwardRef, Union, get_args, get_origin, get_type_hints
 
+from libevrpc.aliases import also_named
 from libevrpc.encoding.gob import primitives
 from libevrpc.encoding.gob.primitives import put_int, put_uint
 from libevrpc.errors import UsageError
@@ -104,85 +105,86 @@ class Field:
     make_default: Callable[[], Any] | None = None
 
 
+@also_named("is_struct", "shown", "type_id")
 @dataclasses.dataclass(slots=True, eq=False)
 class Schema:
     """Describes one gob type for reading and writing; see `schema_of`. It is immutable."""
 
-    # name: the name in Go, for definitions and error texts.
-    # type_id: gob's own id, or one that this process has assigned.
-    # definition: the message that defines the type before its first value; empty for gob's own.
-    # make: builds the Python value: a dataclass, `list` or `tuple`; a record is a dict.
-    # weight: how many values `zero` creates.
+    # _name_: the name in Go, for definitions and error texts.
+    # _type_id_: gob's own id, or one that this process has assigned.
+    # _definition_: the message that defines the type before its first value; empty for gob's own.
+    # _make_: builds the Python value: a dataclass, `list` or `tuple`; a record is a dict.
+    # _weight_: how many values `_zero_` creates.
 
-    kind: Kind
-    name: str
-    type_id: int
-    definition: bytes = b""
-    make: Callable[..., Any] | None = None
-    elem: Schema | None = None
-    key: Schema | None = None
-    length: int = 0
-    fields: tuple[Field, ...] = ()
-    weight: int = 1
-
-    @property
-    def is_struct(self) -> bool:
-        """True for a dataclass or a record, also where it may be None. Not for users."""
-        if self.kind is Kind.POINTER:
-            return self.elem is not None and self.elem.is_struct
-        return self.kind is Kind.STRUCT
+    _kind_: Kind
+    _name_: str
+    _type_id_: int
+    _definition_: bytes = b""
+    _make_: Callable[..., Any] | None = None
+    _elem_: Schema | None = None
+    _key_: Schema | None = None
+    _length_: int = 0
+    _fields_: tuple[Field, ...] = ()
+    _weight_: int = 1
 
     @property
-    def shown(self) -> str:
-        """The type as a Python programmer writes it. Not for users."""
-        match self.kind:
+    def _is_struct_(self) -> bool:
+        """True for a dataclass or a record, also where it may be None."""
+        if self._kind_ is Kind.POINTER:
+            return self._elem_ is not None and self._elem_._is_struct_
+        return self._kind_ is Kind.STRUCT
+
+    @property
+    def _shown_(self) -> str:
+        """The type as a Python programmer writes it."""
+        match self._kind_:
             case Kind.POINTER:
-                return f"{_shown_of(self.elem)} | None"
+                return f"{_shown_of(self._elem_)} | None"
             case Kind.SLICE:
-                elem = _shown_of(self.elem)
-                return f"list[{elem}]" if self.make is list else f"tuple[{elem}, ...]"
+                elem = _shown_of(self._elem_)
+                return f"list[{elem}]" if self._make_ is list else f"tuple[{elem}, ...]"
             case Kind.ARRAY:
-                return f"tuple[{', '.join([_shown_of(self.elem)] * self.length)}]"
+                return f"tuple[{', '.join([_shown_of(self._elem_)] * self._length_)}]"
             case Kind.MAP:
-                return f"dict[{_shown_of(self.key)}, {_shown_of(self.elem)}]"
+                return f"dict[{_shown_of(self._key_)}, {_shown_of(self._elem_)}]"
             case Kind.STRUCT:
-                return self.name or "SimpleNamespace"
-        return _NAMES[self.kind]
+                return self._name_ or "SimpleNamespace"
+        return _NAMES[self._kind_]
 
     @property
-    def head(self) -> bytes:
-        """The beginning of a message with a value of this type. Not for users."""
+    def _head_(self) -> bytes:
+        """The beginning of a message with a value of this type."""
         out = bytearray()
-        put_int(out, self.type_id)
-        if self.kind is not Kind.STRUCT:
+        put_int(out, self._type_id_)
+        if self._kind_ is not Kind.STRUCT:
             out.append(0)
         return bytes(out)
 
     @property
-    def needs(self) -> tuple[Schema, ...]:
-        """The types that this one is made of. Not for users."""
-        inner = tuple(part for part in (self.key, self.elem) if part is not None)
-        return inner + tuple(field.schema for field in self.fields)
+    def _needs_(self) -> tuple[Schema, ...]:
+        """The types that this one is made of."""
+        inner = tuple(part for part in (self._key_, self._elem_) if part is not None)
+        return inner + tuple(field.schema for field in self._fields_)
 
-    def zero(self) -> Any:
-        """Return the zero value, which gob leaves out of a struct. Not for users."""
-        match self.kind:
+    def _zero_(self) -> Any:
+        """Return the zero value, which gob leaves out of a struct."""
+        match self._kind_:
             case Kind.STRUCT:
-                assert self.make is not None
-                return self.make(**{f.attribute: f.schema.zero() for f in self.fields})
+                assert self._make_ is not None
+                return self._make_(**{f.attribute: f.schema._zero_() for f in self._fields_})
             case Kind.ARRAY:
-                assert self.make is not None
-                assert self.elem is not None
-                return self.make(self.elem.zero() for _ in range(self.length))
+                assert self._make_ is not None
+                assert self._elem_ is not None
+                return self._make_(self._elem_._zero_() for _ in range(self._length_))
             case Kind.SLICE:
-                assert self.make is not None
-                return self.make()
+                assert self._make_ is not None
+                return self._make_()
             case Kind.MAP:
                 return {}
             case Kind.POINTER | Kind.INTERFACE:
                 return None
             case _:
-                return _ZEROS[self.kind]
+                return _ZEROS[self._kind_]
 
 
 _ZEROS = {
@@ -246,22 +248,22 @@ def schema_of(hint: Any) -> Schema:
 def record_schema(name: str, fields: Iterable[tuple[str, Schema]]) -> Schema:
     """Return the schema of a struct that is a dict in Python. It is thread-safe."""
     parts = tuple(fields)
-    key = (name, tuple((label, part.type_id) for label, part in parts))
+    key = (name, tuple((label, part._type_id_) for label, part in parts))
     known = _KNOWN.get(key)
     if known is not None:
         return known
-    schema = Schema(Kind.STRUCT, name, _next_id(), make=dict)
-    schema.fields = tuple(Field(label, label, part) for label, part in parts)
-    schema.definition = _definition(schema)
+    schema = Schema(Kind.STRUCT, name, _next_id(), _make_=dict)
+    schema._fields_ = tuple(Field(label, label, part) for label, part in parts)
+    schema._definition_ = _definition(schema)
     return _KNOWN.setdefault(key, schema)
 
 
 def refitted(schema: Schema, types: Iterable[Schema]) -> Schema:
     """Return a struct with the same id and other types for its fields."""
-    pairs = zip(schema.fields, types, strict=True)
+    pairs = zip(schema._fields_, types, strict=True)
     fields = tuple(dataclasses.replace(field, schema=each) for field, each in pairs)
-    made = dataclasses.replace(schema, fields=fields)
-    made.definition = _definition(made)
+    made = dataclasses.replace(schema, _fields_=fields)
+    made._definition_ = _definition(made)
     return made
 
 
@@ -285,8 +287,8 @@ class _SchemaMaker:
         made = self._made(hint)
         for schema in self._new.values():
             _refuse_endless(schema, ())
-            schema.definition = _definition(schema)
-            schema.weight = _weight(schema)
+            schema._definition_ = _definition(schema)
+            schema._weight_ = _weight(schema)
         for key, schema in self._new.items():  # Other threads may use a schema and its parts now.
             _KNOWN.setdefault(key, schema)
         return _KNOWN.get(hint, made)
@@ -315,7 +317,7 @@ class _SchemaMaker:
         raise UsageError(f"gob has no type for {_shown(hint)}")
 
     def _struct(self, cls: type) -> Schema:
-        schema = self._new[cls] = Schema(Kind.STRUCT, cls.__name__, _next_id(), make=cls)
+        schema = self._new[cls] = Schema(Kind.STRUCT, cls.__name__, _next_id(), _make_=cls)
         try:
             hints = get_type_hints(cls, include_extras=True)
         except (NameError, TypeError, SyntaxError) as exc:
@@ -330,7 +332,7 @@ class _SchemaMaker:
                 raise UsageError(f"{cls.__name__}.{field.name}: {exc}") from None
             name = field.metadata.get("gob", field.name)
             fields.append(Field(name, field.name, inner, _default_of(field)))
-        schema.fields = tuple(fields)
+        schema._fields_ = tuple(fields)
         return schema
 
     def _pointer(self, hint: Any, args: tuple[Any, ...]) -> Schema:
@@ -338,23 +340,23 @@ class _SchemaMaker:
         if len(inner) != 1 or len(args) != 2:
             raise UsageError(f"gob has no type for {_shown(hint)}: a union is T | None")
         elem = self._made(inner[0])
-        return self._keep(hint, Schema(Kind.POINTER, elem.name, elem.type_id, elem=elem))
+        return self._keep(hint, Schema(Kind.POINTER, elem._name_, elem._type_id_, _elem_=elem))
 
     def _slice(self, hint: Any, make: Callable[..., Any], inner: Any) -> Schema:
         elem = self._made(inner)
-        name = f"[]{elem.name}"
-        return self._keep(hint, Schema(Kind.SLICE, name, _next_id(), make=make, elem=elem))
+        name = f"[]{elem._name_}"
+        return self._keep(hint, Schema(Kind.SLICE, name, _next_id(), _make_=make, _elem_=elem))
 
     def _array(self, hint: Any, args: tuple[Any, ...]) -> Schema:
         elem, length = self._made(args[0]), len(args)
-        name = f"[{length}]{elem.name}"
-        schema = Schema(Kind.ARRAY, name, _next_id(), make=tuple, elem=elem, length=length)
+        name = f"[{length}]{elem._name_}"
+        schema = Schema(Kind.ARRAY, name, _next_id(), _make_=tuple, _elem_=elem, _length_=length)
         return self._keep(hint, schema)
 
     def _map(self, hint: Any, args: tuple[Any, ...]) -> Schema:
         key, elem = self._made(args[0]), self._made(args[1])
-        name = f"map[{key.name}]{elem.name}"
-        return self._keep(hint, Schema(Kind.MAP, name, _next_id(), key=key, elem=elem))
+        name = f"map[{key._name_}]{elem._name_}"
+        return self._keep(hint, Schema(Kind.MAP, name, _next_id(), _key_=key, _elem_=elem))
 
     def _keep(self, hint: Any, schema: Schema) -> Schema:
         return self._new.setdefault(hint, schema)
@@ -363,19 +365,19 @@ class _SchemaMaker:
 def _refuse_endless(schema: Schema, above: tuple[Schema, ...]) -> None:
     """Refuse a struct that holds itself without `| None`: its zero value would have no end."""
     if schema in above:
-        raise UsageError(f"{schema.name} holds itself: write {schema.name} | None")
-    if schema.kind in (Kind.STRUCT, Kind.ARRAY):
-        for part in schema.needs:
+        raise UsageError(f"{schema._name_} holds itself: write {schema._name_} | None")
+    if schema._kind_ in (Kind.STRUCT, Kind.ARRAY):
+        for part in schema._needs_:
             _refuse_endless(part, (*above, schema))
 
 
 def _weight(schema: Schema) -> int:
-    match schema.kind:
+    match schema._kind_:
         case Kind.STRUCT:
-            return 1 + sum(_weight(field.schema) for field in schema.fields)
+            return 1 + sum(_weight(field.schema) for field in schema._fields_)
         case Kind.ARRAY:
-            assert schema.elem is not None
-            return 1 + schema.length * _weight(schema.elem)
+            assert schema._elem_ is not None
+            return 1 + schema._length_ * _weight(schema._elem_)
     return 1
 
 
@@ -399,31 +401,31 @@ def _shown(hint: Any) -> str:
 def _definition(schema: Schema) -> bytes:
     """Return the content of the message that defines a type: a WireType under its id."""
     out = bytearray()
-    match schema.kind:
+    match schema._kind_:
         case Kind.POINTER:
-            return schema.elem.definition if schema.elem else b""
+            return schema._elem_._definition_ if schema._elem_ else b""
         case Kind.ARRAY:
-            place, numbers = _WIRE_ARRAY, [_id_of(schema.elem), schema.length]
+            place, numbers = _WIRE_ARRAY, [_id_of(schema._elem_), schema._length_]
         case Kind.SLICE:
-            place, numbers = _WIRE_SLICE, [_id_of(schema.elem)]
+            place, numbers = _WIRE_SLICE, [_id_of(schema._elem_)]
         case Kind.MAP:
-            place, numbers = _WIRE_MAP, [_id_of(schema.key), _id_of(schema.elem)]
+            place, numbers = _WIRE_MAP, [_id_of(schema._key_), _id_of(schema._elem_)]
         case kind if kind in _WIRE_SELF_ENCODED:
             place, numbers = _WIRE_SELF_ENCODED[kind], []
         case _:
             place, numbers = _WIRE_STRUCT, []
-    put_int(out, -schema.type_id)
+    put_int(out, -schema._type_id_)
     put_uint(out, place)
     out.append(1)  # its first field is the CommonType: name and id
-    _put_named(out, schema.name, schema.type_id)
+    _put_named(out, schema._name_, schema._type_id_)
     for number in numbers:
         out.append(1)
         put_int(out, number)
-    if schema.fields:
+    if schema._fields_:
         out.append(1)
-        put_uint(out, len(schema.fields))
-        for field in schema.fields:
-            _put_named(out, field.name, field.schema.type_id)
+        put_uint(out, len(schema._fields_))
+        for field in schema._fields_:
+            _put_named(out, field.name, field.schema._type_id_)
     out += b"\0\0"
     return bytes(out)
 
@@ -442,9 +444,9 @@ def _put_named(out: bytearray, name: str, type_id: int) -> None:
 
 def _shown_of(schema: Schema | None) -> str:
     assert schema is not None
-    return schema.shown
+    return schema._shown_
 
 
 def _id_of(schema: Schema | None) -> int:
     assert schema is not None
-    return schema.type_id
+    return schema._type_id_

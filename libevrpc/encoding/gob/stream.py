@@ -13,6 +13,7 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Any
 
+from libevrpc.aliases import also_named
 from libevrpc.encoding.gob.decode import read_definition, read_value
 from libevrpc.encoding.gob.primitives import (
     MESSAGE_BYTES_MAX,
@@ -35,17 +36,18 @@ _RAW = frozenset({Kind.BYTES, Kind.STRING, *SELF_ENCODED})
 _NUMBERS = frozenset({Kind.BOOL, Kind.INT, Kind.UINT, Kind.FLOAT})
 
 
+@also_named("table", "type_id")
 @dataclass(frozen=True, slots=True)
 class RawValue:
     """Holds a value that `GobReader` has received but not decoded. It is thread-safe."""
 
-    # `type_id` is the value's type in its stream, `data` the whole content of its message, and
-    # `pos` the offset at which the value begins.
+    # `_type_id_` is the value's type in its stream, `_data_` the whole content of its message, and
+    # `_pos_` the offset at which the value begins.
 
-    type_id: int
-    data: bytes
-    pos: int
-    table: TypeTable
+    _type_id_: int
+    _data_: bytes
+    _pos_: int
+    _table_: TypeTable
 
     @property
     def is_struct(self) -> bool:
@@ -54,7 +56,7 @@ class RawValue:
         Raises:
             GobError: the stream has not defined its type.
         """
-        return self.table.get(self.type_id).kind is Kind.STRUCT
+        return self._table_.get(self._type_id_).kind is Kind.STRUCT
 
     def decode(self, hint: Any = None) -> Any:
         """Return the value as the type `hint`; without one, structs and maps become dicts.
@@ -64,7 +66,7 @@ class RawValue:
             UsageError: gob has no type for the hint.
         """
         want = ANYTHING if hint is None else schema_of(hint)
-        return read_value(self.table, self.type_id, Cursor(self.data, self.pos), want)
+        return read_value(self._table_, self._type_id_, Cursor(self._data_, self._pos_), want)
 
 
 class Walk:
@@ -92,7 +94,7 @@ class Walk:
         self.between = False
 
     def advance(self) -> bool:
-        """Read on to the end of `data`; True: the value is whole.
+        """Read on to the end of `_data_`; True: the value is whole.
 
         Raises:
             GobError: it cannot be read, or exceeds a limit.
@@ -222,6 +224,7 @@ class _PartialValue:
         return RawValue(self.type_id, bytes(self.data), self.start, self.table) if whole else None
 
 
+@also_named("table")
 class GobReader:
     """Reads one gob stream. Pass bytes to `feed`, then call `next_value` until it returns None."""
 
@@ -234,8 +237,8 @@ class GobReader:
         self._partial: _PartialValue | None = None
 
     @property
-    def table(self) -> TypeTable:
-        """The types that the stream has defined so far. Not for users."""
+    def _table_(self) -> TypeTable:
+        """The types that the stream has defined so far."""
         return self._table
 
     @property

@@ -214,7 +214,7 @@ class Call(BaseCall):
                 await stream.initial_metadata_async()
             is_open = await stream.opened_async()
             # grpcio returns before it sends the first request, and so before any answer to it.
-            if stream.streams.requests and (is_open or stream.connected):
+            if stream._streams_.requests and (is_open or stream.connected):
                 return
             # An error behind unread responses is raised when the program has read those.
             if not is_open and stream.drained:
@@ -280,7 +280,7 @@ class Call(BaseCall):
                 state.details(),
                 state.debug_text(),
             )
-            vars(error)["hop"] = state.error.hop  # for the origin, if it escapes from a handler
+            vars(error)["_hop_"] = state.error._hop_  # for the origin, if it escapes from a handler
             try:
                 raise error from state.error.__cause__
             finally:

@@ -118,7 +118,7 @@ class Method:
         if compression:
             controller = controller or ClientController()
             controller.compress_type = compress_type_of(compression)
-        options = client.call_options(
+        options = client._call_options_(
             spec,
             timeout,
             controller,
@@ -150,16 +150,16 @@ class Method:
         ready = Completion[None]()
 
         def give_up(errno: Errno) -> None:
-            asked.settle(None, RpcError.from_errno(errno, "the credentials have not answered"))
+            asked._settle_(None, RpcError.from_errno(errno, "the credentials have not answered"))
 
         def add(_: object) -> None:
             if (error := asked.exception()) is None:
                 options.metadata = merged(options.metadata or {}, asked.result())
                 options.set_timeout(deadline_s - monotonic_s())
-            ready.settle(None, error)
+            ready._settle_(None, error)
 
         when_over(options, deadline_s, asked, give_up)
-        ready.on_cancel = partial(give_up, Errno.CANCELLED)
+        ready._on_cancel_ = partial(give_up, Errno.CANCELLED)
         asked.add_done_callback(add)
         return ready
 
@@ -284,7 +284,7 @@ class CallState:
         payload = b"" if spec.streams.requests else spec.encode(request)
         self.set_deadline(options.timeout_s, monotonic_s())
         if spec.streams == UNARY:
-            options.on_headers = partial(self.headers.settle, error=None)
+            options.on_headers = partial(self.headers._settle_, error=None)
         else:
             self._open(options, request)
         send = partial(self._send, options, payload, loop)
@@ -319,16 +319,16 @@ class CallState:
 
         def on_end(error: RpcError | None) -> None:
             if stream.drained or stream.aborted:
-                exchange.ended.settle(None, error)
+                exchange.ended._settle_(None, error)
             else:  # by a weak reference: the program may still drop the call with its responses
                 end = partial(_settle_if_kept, weakref.ref(exchange.ended), error)
                 when_over(options, self._deadline_s, exchange.ended, end)
-            ended.settle(None, None)
+            ended._settle_(None, None)
 
-        if stream.streams.responses:
+        if stream._streams_.responses:
             ended: Completion[None] = Completion()
             self._stream_ended = ended
-            stream.on_end.append(on_end)
+            stream._on_end_.append(on_end)
 
     def _send(self, options: CallOptions, payload: bytes, loop: CallLoop | None) -> None:
         if self.exchange is not None:
@@ -349,8 +349,8 @@ class CallState:
 
     def end(self, response: Any, error: Exception | None) -> None:
         """Set the outcome of a call without a stream; the first one counts."""
-        self.headers.settle({}, None)
-        self.outcome.settle(response, error)
+        self.headers._settle_({}, None)
+        self.outcome._settle_(response, error)
 
     def abort(self, error: RpcError) -> None:
         """End the call at both ends, unless it has ended."""
@@ -363,7 +363,7 @@ class CallState:
 
     def cancel(self) -> bool:
         """Cancel the call; return False if it is done already."""
-        if self.outcome.done() or self.outcome.is_orphaned():
+        if self.outcome.done() or self.outcome._is_orphaned_():
             return False
         self.abort(cancel_error())
         return self.outcome.cancelled()
@@ -407,7 +407,7 @@ class CallState:
         if self._stream_ended is not None and self.exchange is not None:
             outcome = self.outcome
             stream = self.exchange.stream
-            self._stream_ended.add_done_callback(lambda _: outcome.settle(None, stream.error))
+            self._stream_ended.add_done_callback(lambda _: outcome._settle_(None, stream.error))
 
     # -- once it is done ----------------------------------------------------------------
 
@@ -424,7 +424,7 @@ class CallState:
             return grpc.StatusCode.OK
         if error.errno == Errno.CLOSED and self._method.client.closed:
             return grpc.StatusCode.CANCELLED
-        return grpc.StatusCode[(error.grpc_code or error.code).name]
+        return grpc.StatusCode[(error._grpc_code_ or error.code).name]
 
     def details(self) -> str:
         """Return the text of the status."""
@@ -468,4 +468,4 @@ class CallState:
 
 def _settle_if_kept(kept: weakref.ref[Completion[Any]], error: RpcError | None, _: Errno) -> None:
     if (outcome := kept()) is not None:
-        outcome.settle(None, error)
+        outcome._settle_(None, error)

@@ -236,7 +236,7 @@ class _UnaryUnary(_MultiCallable):
     def _ended(
         self, state: CallState, headers: dict[str, str], response: Any, error: RpcError | None
     ) -> Call:
-        state.headers.settle(headers, None)
+        state.headers._settle_(headers, None)
         state.end(response, error)
         kind = FutureCall if error is None else BlockingCall
         return kind(state, self._method.client.call_callbacks)

@@ -118,7 +118,7 @@ class ChannelClient(ClientBase):
         if credentials is not None and not credentials.local:
             if read.overrides_name:  # grpcio then accepts the same names as OpenSSL
                 credentials = replace(credentials, checks_like_grpcio=False)
-            make_ssl_context = credentials.ssl_context
+            make_ssl_context = credentials._ssl_context_
         self.options = read
         self.given_target = target
         self.closed = False
@@ -137,7 +137,7 @@ class ChannelClient(ClientBase):
             target = our_target(target, balances)
             if "://" not in target:
                 settings_class = OneServerSettings
-        self.client_profile = ClientProfile(
+        self._client_profile_ = ClientProfile(
             settings_class,
             read.authority,
             read.silence_s_max,
@@ -179,9 +179,9 @@ class ChannelClient(ClientBase):
                 name,
             )
 
-    def refined(self, resolver: Resolver, loop: EventLoop) -> Resolver:
+    def _refined_(self, resolver: Resolver, loop: EventLoop) -> Resolver:
         """See `ClientBase`; with a `healthCheckConfig`, it lists only the healthy servers."""
-        resolver = super().refined(resolver, loop)
+        resolver = super()._refined_(resolver, loop)
         if self._health_service is None:
             return resolver
         spec = self._bytes_spec(WATCH)
@@ -189,7 +189,7 @@ class ChannelClient(ClientBase):
         # The resolver must not refer to this client, which closes when it is dropped.
         credentials = partial(metadata_of, self.call_credentials, context)
         check = HealthCheck(self._health_service, spec, credentials, self.options.backoff)
-        return HealthResolver(check, resolver, loop, self.channel_factory(loop))
+        return HealthResolver(check, resolver, loop, self._channel_factory_(loop))
 
     def _read_limits(self, settings: dict[str, Any]) -> dict[str, int]:
         """Note the limits of messages, and return the settings that let such messages pass."""
@@ -218,9 +218,9 @@ class ChannelClient(ClientBase):
             " socket, and no proxy on another machine; use ssl_channel_credentials"
         )
 
-    def after_fork(self) -> None:
+    def _after_fork_(self) -> None:
         """See `ClientBase`."""
-        super().after_fork()
+        super()._after_fork_()
         self._watch_lock = threading.Lock()
         self._watched: dict[Router, Connectivity] = {}
         # Callbacks may block, as with grpcio. One of a call may wait for the channel's state.
@@ -235,7 +235,7 @@ class ChannelClient(ClientBase):
     def close(self) -> None:
         """Close the connections; calls in flight fail."""
         self.closed = True
-        self.close_routes()
+        self._close_routes_()
         _call_all(self.watchers)  # without a router, nothing else would call them
 
     # -- methods ------------------------------------------------------------------------
@@ -301,7 +301,7 @@ class ChannelClient(ClientBase):
                 " you wait for the channel"
             )
         try:
-            routes = [self.route(each) for each in services]
+            routes = [self._route_(each) for each in services]
         except UsageError:
             if not self.closed:
                 raise

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import grpc
 
+from libevrpc.aliases import also_named
 from libevrpc.client.future import Completion
 from libevrpc.errors import RpcError, StatusCode, with_article
 from libevrpc.grpc import private
@@ -29,9 +30,12 @@ _CONTEXTS_KEPT_MAX = 16
 
 
 class CallCredentials(grpc.CallCredentials):
-    """Adds metadata to each call. The `*_call_credentials` functions return it."""
+    """Adds metadata to each call. The `*_call_credentials` functions return it.
 
-    # Immutable. `pairs` is the metadata known in advance; `plugins` add more before each call.
+    Attributes:
+        pairs: the metadata that is known in advance.
+        plugins: the functions that add more metadata before each call.
+    """
 
     def __init__(
         self, pairs: tuple[tuple[str, str], ...] = (), plugins: tuple[Plugin, ...] = ()
@@ -40,13 +44,20 @@ class CallCredentials(grpc.CallCredentials):
         self.plugins = plugins
 
 
+@also_named("ssl_context")
 @dataclass(frozen=True)
 class ChannelCredentials(grpc.ChannelCredentials):
-    """Describes how a channel protects its connections; see `ssl_channel_credentials`."""
+    """Describes how a channel protects its connections; see `ssl_channel_credentials`.
 
-    # With `local` there is no TLS, and the servers must be on this machine. `call` applies to every
-    # call of the channel. `roots_file` has the default CAs; if it is empty, the system's apply.
-    # With `checks_like_grpcio`, a common name counts only if there is no alternative name.
+    Attributes:
+        root_certificates: the trusted CAs as PEM, or None for the default CAs.
+        private_key: the key of the client's certificate, as PEM.
+        certificate_chain: the client's certificate chain, as PEM.
+        local: there is no TLS, and the servers must be on this machine.
+        call: the credentials that apply to every call of the channel.
+        roots_file: the file with the default CAs. If it is empty, the system's CAs apply.
+        checks_like_grpcio: a common name counts only if there is no alternative name.
+    """
 
     root_certificates: bytes | None = field(default=None, repr=False)
     private_key: bytes | None = field(default=None, repr=False)
@@ -56,8 +67,8 @@ class ChannelCredentials(grpc.ChannelCredentials):
     roots_file: str = ""
     checks_like_grpcio: bool = False
 
-    def ssl_context(self, wire: str) -> ssl.SSLContext:
-        """Return a context with these certificates, which other channels may share. Not for users.
+    def _ssl_context_(self, wire: str) -> ssl.SSLContext:
+        """Return a context with these certificates, which other channels may share.
 
         Raises:
             ConfigError: one of them is invalid.
@@ -264,7 +275,7 @@ def ask_plugins(plugins: tuple[Plugin, ...], context: PluginContext) -> Completi
             if left:
                 left[0](context, answer)
             else:
-                fields.settle(checked_fields(pairs), None)
+                fields._settle_(checked_fields(pairs), None)
         except Exception as exc:  # noqa: BLE001 - the caller gets it
             refuse(exc)
 
@@ -272,7 +283,7 @@ def ask_plugins(plugins: tuple[Plugin, ...], context: PluginContext) -> Completi
         code = StatusCode.UNAUTHENTICATED  # by gRPC's "statuscodes"
         if isinstance(cause, _PluginUnavailableError):
             code = StatusCode.UNAVAILABLE
-        fields.settle(None, RpcError(code, f"the credentials have given no metadata: {cause}"))
+        fields._settle_(None, RpcError(code, f"the credentials have given no metadata: {cause}"))
 
     work = partial(ask, plugins, ())
     threading.Thread(target=work, name="libevrpc-credentials", daemon=True).start()

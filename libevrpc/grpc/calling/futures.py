@@ -56,14 +56,14 @@ class Call(_Bases):
         self._hides_failure_until_s = monotonic_s() + _FAILURE_HIDDEN_S
 
     def as_blocking(self) -> BlockingCall:
-        """Return a failed call as the error that a blocking call raises. Not for users."""
+        """Return a failed call as the error that a blocking call raises."""
         return BlockingCall(self._call_state, self._callbacks)
 
     @property
-    def hop(self) -> object:
-        """See `RpcError.hop`. Not for users."""
+    def _hop_(self) -> object:
+        """See `RpcError._hop_`."""
         error = self._call_state.error if self._call_state.outcome.done() else None
-        return None if error is None else error.hop
+        return None if error is None else error._hop_
 
     def is_active(self) -> bool:
         """Return True until the call is done."""

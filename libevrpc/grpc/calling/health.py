@@ -212,7 +212,7 @@ class _Watch:
 
     def _take_end(self, call: ClientCall) -> None:
         assert call.stream is not None
-        call.stream.end(None, drop=True)
+        call.stream._end_(None, drop=True)
         connection = self._connection
         self._connection = None
         self._running = None
@@ -258,11 +258,11 @@ class _Reports(ClientStream):
         super().__init__(RESPONSE_STREAM, _REQUEST_BYTES_MAX)
         self._on_report = on_report
 
-    def on_event(self, event: StreamEvent) -> None:
-        """See `Stream.on_event`."""
-        super().on_event(event)
+    def _on_event_(self, event: StreamEvent) -> None:
+        """See `Stream._on_event_`."""
+        super()._on_event_(event)
         if type(event) is Message and not self.closed:
             try:
                 self._on_report(self.receive(0.0) or b"")
             except RpcError as error:  # The report cannot be decompressed.
-                self.end(error)
+                self._end_(error)

@@ -25,11 +25,11 @@ class Server(ServerBase, grpc.aio.Server):
 
     async def start(self) -> None:
         """Start serving, unless it has started; the async handlers run on the running loop."""
-        if not self.rpc_host.started:
+        if not self._rpc_host_.started:
             self._watch_host()
-            self.rpc_host.use_loop(asyncio.get_running_loop())
-            await self.rpc_host.start_hooks()
-            self.rpc_host.start()
+            self._rpc_host_.use_loop(asyncio.get_running_loop())
+            await self._rpc_host_.start_hooks()
+            self._rpc_host_.start()
 
     async def stop(self, grace: float | None) -> None:
         """Refuse new calls, cancel the running ones after `grace` seconds, and wait for the end.
@@ -39,11 +39,11 @@ class Server(ServerBase, grpc.aio.Server):
         """
         if not self._stopped.is_set():
             self._watch_host()
-            self.rpc_host.begin_stop(grace or 0.0)
+            self._rpc_host_.begin_stop(grace or 0.0)
             await self._stopped.wait()
 
     def _watch_host(self) -> None:
-        self.rpc_host.on_stopped = partial(running_loop().post, self._stopped.set)
+        self._rpc_host_.on_stopped = partial(running_loop().post, self._stopped.set)
 
     async def wait_for_termination(self, timeout: float | None = None) -> bool:
         """Wait until the server has stopped; return True if `timeout` expires first."""

@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 import grpc
 
+from libevrpc.aliases import also_named
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.grpc.private import HasHandlerStatus
 from libevrpc.protocols.engine import NO_DEADLINE_S
@@ -142,6 +143,7 @@ class MigrationContext(_Context):
         return not self.controller.done()
 
 
+@also_named("method_path")
 class ServicerContext(HasHandlerStatus, MigrationContext):
     """Implements `grpc.ServicerContext` for the handlers of a blocking server.
 
@@ -152,8 +154,8 @@ class ServicerContext(HasHandlerStatus, MigrationContext):
         """Return the seconds until the deadline, or a very large number if there is none."""
         return self.controller.time_remaining()
 
-    def method_path(self) -> str:
-        """Return `/package.Service/Method`. Not for users."""
+    def _method_path_(self) -> str:
+        """Return `/package.Service/Method`."""
         return path_of(self.controller)
 
 
@@ -164,10 +166,10 @@ class AioServicerContext(_Context):
     Other members are forwarded to the call's `ServerController`, which is `context.controller`.
     """
 
-    # `load` and `dump` convert the messages of a handler that was looked up for this call.
+    # `_load_` and `_dump_` convert the messages of a handler that was looked up for this call.
 
-    load: Convert = staticmethod(unchanged)
-    dump: Convert = staticmethod(unchanged)
+    _load_: Convert = staticmethod(unchanged)
+    _dump_: Convert = staticmethod(unchanged)
 
     def _status(self, code: object) -> Any:
         return code  # `grpc.aio` takes numbers too, as a controller does
@@ -175,15 +177,15 @@ class AioServicerContext(_Context):
     async def read(self) -> Any:
         """Return the next request of a stream, or `grpc.aio.EOF`."""
         message = await self.controller.read()
-        return message if message is grpc.aio.EOF else self.load(message)
+        return message if message is grpc.aio.EOF else self._load_(message)
 
     async def write(self, message: Any) -> None:
         """Send a response of a stream."""
-        await self.controller.write(self.dump(message))
+        await self.controller.write(self._dump_(message))
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
         """Fail the call and raise `grpc.aio.AbortError`, or `grpc.aio.UsageError` if repeated."""
-        if self.controller.aborted:
+        if self.controller._aborted_:
             raise grpc.aio.UsageError("the call is aborted already")
         self._abort(code, details or self.controller.details(), trailing_metadata)
         raise grpc.aio.AbortError("the handler has aborted its call")
@@ -268,7 +270,7 @@ def path_of(controller: ServerController) -> str:
 
 def _for_servicers(error: RpcError) -> CallEndedError:
     ended = CallEndedError(error.code, error.text, errno=error.errno)
-    ended.grpc_code = error.grpc_code
+    ended._grpc_code_ = error._grpc_code_
     return ended
 
 

@@ -20,11 +20,13 @@ KeyPairs = Iterable[tuple[bytes, bytes]]
 
 @dataclass(frozen=True, slots=True)
 class ServerCredentials:
-    """Configures a port for `add_secure_port`. The `*_server_credentials` functions return it."""
+    """Configures a port for `add_secure_port`. The `*_server_credentials` functions return it.
 
-    # tls: the TLS of the port at its start, or None for plaintext.
-    # renewed: returns the TLS for a new connection, if that can change.
-    # local: the only kind of address that the port may have.
+    Attributes:
+        tls: the TLS of the port at its start, or None for plaintext.
+        renewed: returns the TLS for a new connection, if that can change.
+        local: the only kind of address that the port may have.
+    """
 
     tls: ServerTls | None = None
     renewed: Callable[[], ServerTls] | None = None
@@ -45,11 +47,8 @@ class ServerCertificateConfiguration:
         self._roots = root_certificates
         self._loaded: dict[bool, ServerTls] = {}
 
-    def load(self, checks_clients: bool) -> ServerTls:
-        """Return the TLS of a port; raise ValueError if a part is missing or invalid.
-
-        Not for users.
-        """
+    def _load_(self, checks_clients: bool) -> ServerTls:
+        """Return the TLS of a port; raise ValueError if a part is missing or invalid."""
         if checks_clients and not self._roots:
             raise ValueError(
                 "the certificates of clients cannot be checked without root_certificates"
@@ -81,7 +80,7 @@ def ssl_server_credentials(
     """
     pairs = private_key_certificate_chain_pairs
     configuration = ServerCertificateConfiguration(pairs, root_certificates)
-    return ServerCredentials(configuration.load(bool(require_client_auth)))
+    return ServerCredentials(configuration._load_(bool(require_client_auth)))
 
 
 def ssl_server_certificate_configuration(
@@ -115,7 +114,7 @@ def dynamic_ssl_server_credentials(
     def load(configuration: object) -> ServerTls:
         if not isinstance(configuration, ServerCertificateConfiguration):
             raise TypeError("use libevrpc.grpc.ssl_server_certificate_configuration")
-        return configuration.load(bool(require_client_authentication))
+        return configuration._load_(bool(require_client_authentication))
 
     current = load(initial_certificate_configuration)
     if not callable(certificate_configuration_fetcher):

@@ -40,7 +40,7 @@ class Exposure:
     @classmethod
     def asked_by(cls, settings: ServerSettings) -> Exposure:
         """Read the settings of the user, without the defaults of the server."""
-        given = settings.given_names()
+        given = settings._given_names_()
         named = named_wires(settings.wires if "wires" in given else ()) - {"grpc"}
         return cls(
             named,

@@ -63,7 +63,7 @@ def deserialize(deserializer: Convert | None, data: bytes) -> Any:
         return deserializer(data) if deserializer else data
     except Exception as exc:  # noqa: BLE001 - the caller gets it
         error = RpcError.from_errno(Errno.BAD_REQUEST, f"the request cannot be read: {exc}")
-        raise error.over_grpc(StatusCode.INTERNAL) from None
+        raise error._over_grpc_(StatusCode.INTERNAL) from None
 
 
 def serialize(serializer: Convert | None, message: Any) -> bytes:
@@ -180,8 +180,8 @@ class Runner:
             result = await asyncio.get_running_loop().run_in_executor(self._pool_for_loop, job)
             return None if call.entry.streams.responses else result
         context = AioServicerContext(controller)
-        context.load = self._load
-        context.dump = self._dump
+        context._load_ = self._load
+        context._dump_ = self._dump
         if self._compression:
             controller.set_compression(self._compression)
         if call.entry.streams.requests:

@@ -14,6 +14,7 @@ from typing import Any
 
 import grpc
 
+from libevrpc.aliases import also_named
 from libevrpc.compat import Rule
 from libevrpc.config.loading import load_settings
 from libevrpc.config.server_settings import ServerSettings
@@ -113,9 +114,9 @@ class Host(RpcServer):
         if "prpc" not in self._asked.named:
             withhold_descriptions(services.methods)
         if "http" not in self._asked.named:
-            self.parts.own_pages.pages.withhold("openapi.json", "docs")
+            self.parts.own_pages.pages._withhold_("openapi.json", "docs")
 
-    def part_factories(self) -> PartFactories:
+    def _part_factories_(self) -> PartFactories:
         """Supply ports that are added one by one, and adapters with grpcio's limits."""
         return PartFactories(ports=self._make_ports, adapters=self._make_adapters)
 
@@ -262,32 +263,33 @@ class Host(RpcServer):
             self.parts.policy.stop_notice.wait(_REFUSING_WAIT_S)
 
 
+@also_named("rpc_host")
 class ServerBase:
     """The methods that the plain and the async server have in common."""
 
     def __init__(self, host: Host) -> None:
-        self.rpc_host = host
+        self._rpc_host_ = host
 
     @property
     def rpc_server(self) -> RpcServer:
         """The underlying server, which offers `statistics`, `drain`, `add_object` and more."""
-        return self.rpc_host
+        return self._rpc_host_
 
     def add_generic_rpc_handlers(
         self, generic_rpc_handlers: Iterable[grpc.GenericRpcHandler]
     ) -> None:
         """Add handlers that are asked for each call whose method has no registered one."""
-        self.rpc_host.add_generic(generic_rpc_handlers)
+        self._rpc_host_.add_generic(generic_rpc_handlers)
 
     def add_registered_method_handlers(
         self, service_name: str, method_handlers: Mapping[str, Handler]
     ) -> None:
         """Add the handlers of a service by the names of their methods."""
-        self.rpc_host.add_registered(service_name, method_handlers)
+        self._rpc_host_.add_registered(service_name, method_handlers)
 
     def add_insecure_port(self, address: str) -> int:
         """Listen on an address, and return the port; raise RuntimeError if that fails."""
-        return self.rpc_host.add_port(address, ServerCredentials())
+        return self._rpc_host_.add_port(address, ServerCredentials())
 
     def add_secure_port(self, address: str, server_credentials: object) -> int:
         """Listen on an address with credentials, and return the port.
@@ -296,7 +298,7 @@ class ServerBase:
             RuntimeError: the server cannot listen on the address.
             TypeError: the credentials do not come from `libevrpc.grpc`.
         """
-        return self.rpc_host.add_port(address, server_credentials)
+        return self._rpc_host_.add_port(address, server_credentials)
 
 
 def _wait_elsewhere(pool: Executor | None, wait: Callable[[], object]) -> None:

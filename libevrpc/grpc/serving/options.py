@@ -122,7 +122,7 @@ def beneath(
     Args:
         outside: the settings of the file and the variables alone.
     """
-    kept = {name: value for name, value in defaults.items() if name not in outside.given_names()}
+    kept = {name: value for name, value in defaults.items() if name not in outside._given_names_()}
     return kept | {name: value for name, value in given.items() if value is not None}
 
 

@@ -20,9 +20,9 @@ class Server(ServerBase, grpc.Server):
 
     def start(self) -> None:
         """Start serving; raise ValueError the second time."""
-        if self.rpc_host.started:
+        if self._rpc_host_.started:
             raise ValueError("the server was started before")
-        self.rpc_host.start()
+        self._rpc_host_.start()
 
     def stop(self, grace: float | None) -> threading.Event:
         """Refuse new calls, and cancel the running ones after `grace` seconds.
@@ -31,14 +31,14 @@ class Server(ServerBase, grpc.Server):
         shorten the grace period. The event that it returns is set when the server has stopped.
         """
         if grace is None:
-            return self.rpc_host.stop_now()
-        stopped = self.rpc_host.begin_stop(grace)
-        self.rpc_host.wait_until_refusing()
+            return self._rpc_host_.stop_now()
+        stopped = self._rpc_host_.begin_stop(grace)
+        self._rpc_host_.wait_until_refusing()
         return stopped
 
     def wait_for_termination(self, timeout: float | None = None) -> bool:
         """Block until the server has stopped; return True if `timeout` expires first."""
-        return not self.rpc_host.wait(timeout)
+        return not self._rpc_host_.wait(timeout)
 
 
 def server(

@@ -32,7 +32,7 @@ ACCEPT_ENCODING_OF_OTHERS = (ACCEPT_ENCODING[0], "identity, deflate, gzip")
 ERRNO_HEADER = f"{OWN_PREFIX}errno"
 """A status alone does not show whether the method was executed; the number does."""
 STATUS_HEADER = f"{OWN_PREFIX}status"
-"""The status for our own clients, the same over all protocols; see `RpcError.grpc_code`."""
+"""The status for our own clients, the same over all protocols; see `RpcError._grpc_code_`."""
 NOT_SERVED_FIELD = (f"{OWN_PREFIX}no-service", "1")
 """The trailer that stands for `NOT_SERVED_MARK`."""
 
@@ -128,7 +128,7 @@ def write_status(error: RpcError) -> list[Field]:
         > ERROR_TEXT_BYTES_MAX
     ):
         shown = shown[: len(shown) * 3 // 4]
-    code = error.grpc_code or error.code
+    code = error._grpc_code_ or error.code
     trailers = [("grpc-status", str(int(code))), ("grpc-message", re.sub("^ | $", "%20", text))]
     # grpcio shows our own trailers as metadata, so they are sent only where they add something.
     if code is not error.code:

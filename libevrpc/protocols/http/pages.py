@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from libevrpc.aliases import also_named
 from libevrpc.errors import UsageError
 from libevrpc.protocols.engine import ServerEngine
 
@@ -75,26 +76,35 @@ class Upgrade:
     open: Callable[[bytes], ServerEngine]
 
 
+@also_named("monitors", "probes", "routes")
 class Pages:
     """Holds the HTTP pages of a server, as `RpcServer.pages`. It is thread-safe."""
 
     # The tables are replaced, never changed, so readers need no lock.
-    # routes, upgrades: by path.
-    # probes, monitors: built-in pages for GET, the former public. Routes take precedence.
-    # menu: the monitors that each of them links to.
-    # metrics: functions that return further `Metric`s for /metrics.
-    # stopping: returns whether new calls are refused; None if the server has no HTTP.
+    # _routes_, _upgrades_: by path.
+    # _probes_, _monitors_: built-in pages for GET, the former public. Routes take precedence.
+    # _menu_: the monitors that each of them links to.
+    # _metrics_: functions that return further `Metric`s for /metrics.
+    # _stopping_: returns whether new calls are refused; None if the server has no HTTP.
 
-    __slots__ = ("menu", "metrics", "monitors", "probes", "routes", "stopping", "upgrades")
+    __slots__ = (
+        "_menu_",
+        "_metrics_",
+        "_monitors_",
+        "_probes_",
+        "_routes_",
+        "_stopping_",
+        "_upgrades_",
+    )
 
     def __init__(self) -> None:
-        self.stopping: Callable[[], bool] | None = None
-        self.routes: Mapping[str, Route] = {}
-        self.upgrades: Mapping[str, Upgrade] = {}
-        self.probes: dict[str, Page] = {}
-        self.monitors: dict[str, MonitorPage] = {}
-        self.menu = ["status", "connections", "rpcz", "metrics", "docs"]
-        self.metrics: list[Callable[[], Iterable[Any]]] = []
+        self._stopping_: Callable[[], bool] | None = None
+        self._routes_: Mapping[str, Route] = {}
+        self._upgrades_: Mapping[str, Upgrade] = {}
+        self._probes_: dict[str, Page] = {}
+        self._monitors_: dict[str, MonitorPage] = {}
+        self._menu_ = ["status", "connections", "rpcz", "metrics", "docs"]
+        self._metrics_: list[Callable[[], Iterable[Any]]] = []
 
     def add(
         self,
@@ -117,33 +127,33 @@ class Pages:
         """
         self._check(path)
         by_method = answers if isinstance(answers, Mapping) else {"GET": answers}
-        self.routes = {**self.routes, path: Route(dict(by_method), public)}
+        self._routes_ = {**self._routes_, path: Route(dict(by_method), public)}
 
-    def add_upgrade(self, path: str, upgrade: Upgrade) -> None:
-        """Let CONNECT with `path` change to another protocol. Not for users.
+    def _add_upgrade_(self, path: str, upgrade: Upgrade) -> None:
+        """Let CONNECT with `path` change to another protocol.
 
         Raises:
             UsageError: the path is no path, is taken, or there are too many.
         """
         self._check(path)
-        self.upgrades = {**self.upgrades, path: upgrade}
+        self._upgrades_ = {**self._upgrades_, path: upgrade}
 
     def remove(self, paths: Iterable[str]) -> None:
         """Remove the pages at these paths."""
         gone = frozenset(paths)
-        self.routes = {path: each for path, each in self.routes.items() if path not in gone}
+        self._routes_ = {path: each for path, each in self._routes_.items() if path not in gone}
 
-    def withhold(self, *names: str) -> None:
-        """Remove these built-in pages and their links, before the server starts. Not for users."""
-        self.monitors = {
-            path: page for path, page in self.monitors.items() if path[1:] not in names
+    def _withhold_(self, *names: str) -> None:
+        """Remove these built-in pages and their links, before the server starts."""
+        self._monitors_ = {
+            path: page for path, page in self._monitors_.items() if path[1:] not in names
         }
-        self.menu = [name for name in self.menu if name not in names]
+        self._menu_ = [name for name in self._menu_ if name not in names]
 
     def _check(self, path: str) -> None:
         if not path.startswith("/") or "?" in path:
             raise UsageError(f"page {path!r}: a path begins with a slash and has no query")
-        if path in self.routes or path in self.upgrades:
+        if path in self._routes_ or path in self._upgrades_:
             raise UsageError(f"page {path!r} is there already")
-        if len(self.routes) + len(self.upgrades) >= PAGES_MAX:
+        if len(self._routes_) + len(self._upgrades_) >= PAGES_MAX:
             raise UsageError(f"page {path!r}: {PAGES_MAX} pages are there already")

@@ -110,13 +110,13 @@ class HttpRoutes:
         self._context = context
         self._cors = Cors(context.cors_origins)
         pages = context.pages
-        pages.stopping = context.stopping
+        pages._stopping_ = context.stopping
         self._start_page = start_page
         if not context.has_http_builtins:
             return
         pages.add("/health", self._health, public=True)
-        pages.probes["/health/live"] = lambda _: _probe_reply(context.not_live())
-        pages.probes["/health/ready"] = self._health
+        pages._probes_["/health/live"] = lambda _: _probe_reply(context.not_live())
+        pages._probes_["/health/ready"] = self._health
         for path in DEBUG_PATHS:
             pages.add(path, self._services)
 
@@ -131,13 +131,13 @@ class HttpRoutes:
         if head.method == "OPTIONS" and (reply := self._cors.preflight_reply(head)):
             return reply
         pages = self._context.pages
-        upgrade = pages.upgrades.get(head.path)
+        upgrade = pages._upgrades_.get(head.path)
         if upgrade is not None and head.method != "CONNECT":
             return HttpReply.text(405, "405 must CONNECT\n", ("Allow", "CONNECT"))
         if upgrade is not None or head.method == "CONNECT":
             text = f"CONNECT {visible(head.path)} leads to no protocol\n"
             return upgrade or HttpReply.text(404, text)
-        route = pages.routes.get(head.path)
+        route = pages._routes_.get(head.path)
         if route is None:
             built_in = self._built_in(head) if head.method in ("GET", "HEAD") else None
             return built_in or self._call(head)
@@ -154,12 +154,12 @@ class HttpRoutes:
 
     def _built_in(self, head: HttpHead) -> Target | None:
         pages = self._context.pages
-        if head.path not in pages.monitors:
-            return pages.probes.get(head.path)
+        if head.path not in pages._monitors_:
+            return pages._probes_.get(head.path)
         # Only here does a password count: a browser also adds it to the requests of other sites.
         refused = self._token_error(head)
         if refused is None or self._context.token_fits(password_of(head.headers) or b""):
-            return pages.monitors[head.path]
+            return pages._monitors_[head.path]
         return _with(refused, "WWW-Authenticate", 'Basic realm="the password is the token"')
 
     def _token_error(self, head: HttpHead) -> HttpReply | None:
@@ -178,8 +178,8 @@ class HttpRoutes:
         if name is None:
             text = f"no page {head.path} here; calls are POST /package.Service/Method"
             if (
-                head.path[1:] in self._context.pages.menu
-                and "/" not in self._context.pages.monitors
+                head.path[1:] in self._context.pages._menu_
+                and "/" not in self._context.pages._monitors_
             ):
                 text = f"no page {head.path} here: the setting monitor_pages is off"
             return refusal(Errno.NO_SERVICE, text)
@@ -240,7 +240,7 @@ class HttpRoutes:
 
     def rejected(self, engine: ServerEngine, reply: HttpReply, path: str) -> Rejected | None:
         """Return the event that counts the refusal of a call; None: `reply` is no such refusal."""
-        if not isinstance(reply, _ErrorReply) or path in self._context.pages.routes:
+        if not isinstance(reply, _ErrorReply) or path in self._context.pages._routes_:
             return None
         service, _, method = path[1:].rpartition("/")
         return Rejected(Request(engine, Head(service, method)), reply.error, True)

@@ -133,7 +133,7 @@ def open_codec(name: str) -> tuple[UnitReader, UnitWriter]:
     match name:
         case "application/gob":
             reader = GobReader()
-            return _GobUnits(reader), _GobUnitWriter(GobWriter(reader.table))
+            return _GobUnits(reader), _GobUnitWriter(GobWriter(reader._table_))
         case "application/json":
             return JsonUnits(), _JsonWriter()
         case _:
@@ -155,7 +155,7 @@ class _GobContent:
     content: EncodedValue
 
     def __len__(self) -> int:
-        return len(self.content.data)
+        return len(self.content._data_)
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +174,7 @@ class _GobBody:
 
     @property
     def data(self) -> bytes:
-        return self.raw.data
+        return self.raw._data_
 
 
 class _GobUnits:
@@ -212,7 +212,7 @@ class _GobUnitWriter:
         return _GobContent(schema, encode_value(schema, value))
 
     def empty(self) -> Sized:
-        return _GobContent(_EMPTY, EncodedValue(_EMPTY.head + b"\0", ()))
+        return _GobContent(_EMPTY, EncodedValue(_EMPTY._head_ + b"\0", ()))
 
     def frame(self, header: Header, body: Sized) -> bytes:
         assert isinstance(body, _GobContent)
@@ -280,7 +280,7 @@ def converter_with_zeros(
 
     def zero(field: Any) -> tuple[Callable[[], Any], int] | None:
         schema = gob_schema(field)
-        return None if schema is None else (schema.zero, schema.weight)
+        return None if schema is None else (schema._zero_, schema._weight_)
 
     return converter(hint, lenient=lenient, zero=zero, from_json=from_json)
 

@@ -44,10 +44,10 @@ def tinyrpc_adapter(dialect: Dialect, context: AdapterContext) -> ProtocolAdapte
     """Return the adapter of one server; HTTP's CONNECT then leads to both dialects."""
     pages = context.pages
     for each, spelling in DIALECTS.items():
-        if spelling.connect_path not in pages.upgrades:
+        if spelling.connect_path not in pages._upgrades_:
             greeting = f"HTTP/1.0 {spelling.connected}\n\n".encode()
             opener = partial(TinyServer, each, context)
-            pages.add_upgrade(spelling.connect_path, Upgrade(greeting, opener))
+            pages._add_upgrade_(spelling.connect_path, Upgrade(greeting, opener))
     return ProtocolAdapter(dialect, True, _probe, partial(TinyServer, dialect, context, b""))
 
 

@@ -454,7 +454,7 @@ class ServerCall(CallCore):
             end_child(error)
         if error is None and controller is not None and not self.failure_replaced:
             error = controller.failure
-            if error is None and controller.deferred:
+            if error is None and controller._deferred_:
                 return False
         if error is not None:
             return self.owner.finish(self, self.error_of(error, controller, in_reply=False))
@@ -530,7 +530,7 @@ class ServerCall(CallCore):
     def encode_message(self, message: object) -> bytes:
         """Show a response of the stream to the interceptors, and encode it."""
         controller = self.controller
-        if controller is not None and controller.aborted:  # the handler has caught the exception
+        if controller is not None and controller._aborted_:  # the handler has caught the exception
             raise controller.failure or self.cancel_error()
         if (seen := self.seen) is not None:
             for hook in seen.on_response:
@@ -538,7 +538,7 @@ class ServerCall(CallCore):
         assert self.stream is not None
         try:
             data = self.entry.encode(message, self.request.head.content_type)
-            self.stream.check_length(data)
+            self.stream._check_length_(data)
         except RpcError as error:  # any other exception is logged as one of the handler
             self.log_unsendable(error)
             raise
@@ -602,9 +602,9 @@ class ServerCall(CallCore):
                 error = sent
                 if in_reply:
                     self.log_unsendable(error)
-                elif error.hop is not None and not self._has_lost_caller():
+                elif error._hop_ is not None and not self._has_lost_caller():
                     error = self.owner.escapes.take(self.entry, error)
-            elif failure is not None and controller and controller.code_is_set:
+            elif failure is not None and controller and controller._code_is_set_:
                 error = failure  # as with grpcio's base classes, which set a code and then raise
             elif in_reply and isinstance(exc, Exception):
                 log.error("reply cannot be sent method=%s", self.entry.label, exc_info=exc)
@@ -656,7 +656,7 @@ class ServerCall(CallCore):
             outcome = self.error_of(error, controller, in_reply=False)
         if sent := self.owner.finish(self, outcome):
             self.replied_early = True
-            controller.drop_cancel_hooks()
+            controller._drop_cancel_hooks_()
             self._settle(result, error)
         return sent
 
@@ -686,9 +686,9 @@ class ServerCall(CallCore):
             self.on_cancel(self)
         self.scope.cancel(error)
         if (controller := self.controller) is not None:
-            controller.run_cancel_hooks()
+            controller._run_cancel_hooks_()
         if self.stream is not None:
-            self.stream.end(error, drop=True)
+            self.stream._end_(error, drop=True)
         self._settle(None, None)
 
     def cancel_error(self) -> RpcError:
@@ -759,6 +759,6 @@ def _sendable(error: RpcError, fields: Mapping[Any, object]) -> RpcError:
     }
     kind = NotServedError if type(error) is NotServedError else RpcError  # No handler has run then.
     sendable = kind(code, str(error.text), errno=errno, details=details)
-    if error.grpc_code is None:
+    if error._grpc_code_ is None:
         return sendable
-    return sendable.over_grpc(error.grpc_code)
+    return sendable._over_grpc_(error._grpc_code_)

@@ -122,7 +122,7 @@ def _goes_on(call: ServerCall, seen: Call) -> bool:
 
 def _cause(call: ServerCall, seen: Call, exc: BaseException) -> BaseException:
     """Return the error that is sent for a declared exception, or for an abort of grpcio's."""
-    hides_abort = seen.controller.aborted and not isinstance(exc, RpcError)
+    hides_abort = seen.controller._aborted_ and not isinstance(exc, RpcError)
     if hides_abort:
         failure: RpcError = seen.controller.failure
         return failure
@@ -155,7 +155,7 @@ def _serve(call: ServerCall, arguments: object) -> object:
         arguments = map(call.decode_message, stream)
     result = call.invoke(arguments)
     controller = call.controller
-    deferred = controller is not None and controller.deferred
+    deferred = controller is not None and controller._deferred_
     if entry.streams.responses and not (deferred and result is None):
         send_all(call, result)
         result = END_OF_STREAM
@@ -176,7 +176,7 @@ async def _serve_async(call: ServerCall, arguments: object) -> object:
         controller = call.controller
         if stream is None and not (call.cancelled or (controller and controller.__dict__)):
             return result  # none of the following steps applies
-        deferred = controller is not None and controller.deferred
+        deferred = controller is not None and controller._deferred_
         if call.entry.streams.responses and not (deferred and result is None):
             if result is not None:  # else it has used `controller.write`
                 await send_all_async(call, result)

@@ -61,8 +61,8 @@ class GrpcioContext:
     _code: Any = None
     _details = ""
     _failure: RpcError | None = None
-    aborted = False
-    code_is_set = False
+    _aborted_ = False
+    _code_is_set_ = False
     _next_uncompressed = False
     response_fields: dict[str, str]
     compress_type: int
@@ -73,8 +73,8 @@ class GrpcioContext:
         """Raise the `RpcError` that fails the call, even if the handler catches it."""
         self._code = code
         self._details = details
-        self.aborted = True
-        self.code_is_set = True
+        self._aborted_ = True
+        self._code_is_set_ = True
         error = RpcError(code, details)
         self._fail(error)  # first: the metadata may be invalid
         error.details = fields_of(trailing_metadata)
@@ -94,17 +94,17 @@ class GrpcioContext:
         """Fail the call with `code` unless that is OK, even if the handler raises afterwards."""
         error = RpcError(code, self._details)
         self._code = code
-        self.code_is_set = True
+        self._code_is_set_ = True
         if error.code is not StatusCode.OK:
             self._fail(error)
-        elif not self.aborted:
+        elif not self._aborted_:
             self._failure = None
 
     def set_details(self, details: str) -> None:
         """Set the text for `set_code`."""
         self._details = details
         if self._failure is not None:
-            self.code_is_set = True
+            self._code_is_set_ = True
             self._fail(RpcError(self._failure.code, details))
 
     def code(self) -> Any:
@@ -147,7 +147,7 @@ class GrpcioContext:
         """Compress the responses by a `grpc.Compression`; call it before the first is sent."""
         call = self._call
         compress_type = compress_type_of(compression)
-        if call.stream is not None and call.stream.streams.responses:
+        if call.stream is not None and call.stream._streams_.responses:
             self.compress_type = compress_type
             call.stream.compress_type = compress_type
         elif not self._next_uncompressed:
@@ -155,7 +155,7 @@ class GrpcioContext:
 
     def disable_next_message_compression(self) -> None:
         """Send the next response uncompressed."""
-        if (stream := self._call.stream) is not None and stream.streams.responses:
+        if (stream := self._call.stream) is not None and stream._streams_.responses:
             stream.next_uncompressed = True
         else:
             self.compress_type = 0
@@ -167,7 +167,7 @@ class GrpcioContext:
         At the end of the stream, return `grpc.aio.EOF` if the program uses grpcio, or else None.
         """
         call = self._call
-        streams = call.stream is not None and call.stream.streams.requests
+        streams = call.stream is not None and call.stream._streams_.requests
         if streams and (data := await call.stream.receive_async()) is not None:
             return call.decode_message(data)
         return getattr(sys.modules.get("grpc.aio"), "EOF", None)
@@ -175,7 +175,7 @@ class GrpcioContext:
     async def write(self, message: Any) -> None:
         """Send a response of a stream, instead of yielding it."""
         call = self._call
-        if call.stream is None or not call.stream.streams.responses:
+        if call.stream is None or not call.stream._streams_.responses:
             raise UsageError("write() is for methods with a stream of responses: return this one")
         await call.stream.send_async(call.encode_message(message))
 
@@ -250,7 +250,7 @@ class ServerController(GrpcioContext):
     _cancel_hooks: list[Callable[[], object]] | None = None
     _cancel_event: threading.Event | None = None  # made when needed: it is expensive
     _stop_event: threading.Event | None = None
-    deferred = False  # not the `Deferred` itself, which would make a cycle
+    _deferred_ = False  # not the `Deferred` itself, which would make a cycle
     response_attachment = b""
     """Raw bytes to send with the reply."""
     compress_type = 0
@@ -348,10 +348,10 @@ class ServerController(GrpcioContext):
         """
         vars(self).setdefault("_cancel_hooks", []).append(isolated(hook))  # atomic
         if self._call.cancelled:
-            self.run_cancel_hooks()
+            self._run_cancel_hooks_()
 
-    def run_cancel_hooks(self) -> None:
-        """Run each hook once. For `ServerCall`, not for handlers. Not for users."""
+    def _run_cancel_hooks_(self) -> None:
+        """Run each hook once. For `ServerCall`, not for handlers."""
         while self._cancel_hooks:
             try:
                 hook = self._cancel_hooks.pop(0)  # atomic: two threads may be here
@@ -359,11 +359,8 @@ class ServerController(GrpcioContext):
                 return
             hook()
 
-    def drop_cancel_hooks(self) -> None:
-        """Forget the hooks of an answered call: they often refer to it. For `ServerCall`.
-
-        Not for users.
-        """
+    def _drop_cancel_hooks_(self) -> None:
+        """Forget the hooks of an answered call: they often refer to it. For `ServerCall`."""
         vars(self).get("_cancel_hooks", []).clear()
 
     def on_disconnect(self, key: object, hook: Callable[[], object]) -> bool:
@@ -424,7 +421,7 @@ class ServerController(GrpcioContext):
         try:
             super().abort(code, details, trailing_metadata)
         except RpcError as error:
-            if self.deferred:
+            if self._deferred_:
                 self.defer().fail(error)
             raise
 
@@ -447,7 +444,7 @@ class ServerController(GrpcioContext):
         The handler's return value is ignored, so it can return and free its worker. The deadline
         still applies.
         """
-        self.deferred = True
+        self._deferred_ = True
         return Deferred(self._call, self)
 
     def accept_stream(self, *response: Any) -> Stream:
@@ -460,7 +457,7 @@ class ServerController(GrpcioContext):
             RpcError: the caller has not offered a stream.
         """
         stream = self._call.stream
-        if stream is None or any(stream.streams):
+        if stream is None or any(stream._streams_):
             raise RpcError.from_errno(Errno.BAD_REQUEST, "no stream is offered; use open_stream()")
         stream.accept()
         stream.on_caller_left(self._call.scope.cancel)

@@ -21,11 +21,11 @@ _LOG_EVERY_S = 10.0
 def hop_of(exc: BaseException) -> Hop | None:
     """Return the call that has failed with an exception, its cause, or a member of its group.
 
-    The errors of `libevrpc.grpc` have a `hop` too.
+    The errors of `libevrpc.grpc` have a `_hop_` too.
     """
     for each in (exc, exc.__cause__):
         with contextlib.suppress(Exception):  # the attributes of an exception may raise anything
-            if isinstance(hop := getattr(each, "hop", None), Hop):
+            if isinstance(hop := getattr(each, "_hop_", None), Hop):
                 return hop
     members = exc.exceptions if isinstance(exc, BaseExceptionGroup) else ()
     return next(filter(None, map(hop_of, members)), None)
@@ -40,8 +40,8 @@ class Escapes:
         self._lock = threading.Lock()
 
     def take(self, entry: MethodEntry, error: RpcError) -> RpcError:
-        """Return the error to send for one with a `hop` that has escaped from a handler."""
-        hop = error.hop
+        """Return the error to send for one with a `_hop_` that has escaped from a handler."""
+        hop = error._hop_
         if error.details.get(DECLARED_FIELD) in [each.__name__ for each in entry.declared_kinds]:
             return error
         self._log(entry, error, hop)

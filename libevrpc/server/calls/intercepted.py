@@ -89,11 +89,11 @@ class InterceptedCall(Call):
     def response(self) -> Any:
         """See `Call`. The interceptor that reads it may change it in place."""
         self.was_read = True
-        return self.stored_response
+        return self._stored_response_
 
     @response.setter
     def response(self, value: Any) -> None:
-        self.stored_response = value
+        self._stored_response_ = value
         self.answered = True
         self.was_set = True
         controller = self.server_call.controller
@@ -113,7 +113,7 @@ class InterceptedCall(Call):
                 extras = _extras_of(controller)
         if call.request.oneway:  # its caller gets no result, so that must not undo its work
             return
-        entered = self.entered
+        entered = self._entered_
         if entered:
             if entered[-1] is None:  # it has only run before the call
                 return
@@ -139,7 +139,7 @@ class InterceptedCall(Call):
         """Raise the controller's failure unless it is replaced; return True if it has deferred."""
         failure = controller.failure
         if failure is None:
-            return controller.deferred
+            return controller._deferred_
         # It is replaced if an interceptor has caught it, and then set a response.
         if failure.__traceback__ is None or failure is not self._replaced:
             raise failure
@@ -153,7 +153,7 @@ class InterceptedCall(Call):
         if call.stream is not None and any(call.entry.streams):
             call.stream.accept()  # if an interceptor has answered
         call.encoded_reply = self.outcome
-        return END_OF_STREAM if self.streams_responses else self.stored_response
+        return END_OF_STREAM if self.streams_responses else self._stored_response_
 
     def follow_changes(self, extras: Extras) -> None:
         """Encode the response again if an interceptor has used it since the last check."""
@@ -161,7 +161,7 @@ class InterceptedCall(Call):
             if self.was_set:
                 self.encode(extras)
             return
-        response = self.stored_response
+        response = self._stored_response_
         # Reading cannot change a scalar, nor an iterator that the first encoding has used up.
         if not self.was_set and (type(response) in SCALARS or isinstance(response, Iterator)):
             return
@@ -190,7 +190,7 @@ class InterceptedCall(Call):
                 more, the outcome that the transaction has seen stands.
         """
         call = self.server_call
-        result = END_OF_STREAM if self.streams_responses else self.stored_response
+        result = END_OF_STREAM if self.streams_responses else self._stored_response_
         body: Any = None
         try:
             if extras is None and call.request.allows_shortcuts:

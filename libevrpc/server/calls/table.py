@@ -469,7 +469,7 @@ class CallTable(TableCore):
         if request.streams is not None:
             call.stream = self.owner.open_stream(request)
             if any(entry.streams):
-                call.stream.on_end.append(partial(_on_stream_end, call))
+                call.stream._on_end_.append(partial(_on_stream_end, call))
 
     def _answer_internal(self, request: Request, entry: MethodEntry) -> None:
         """Answer a heartbeat, a cancel, a question about the services or a command: no calls."""
@@ -541,7 +541,7 @@ class CallTable(TableCore):
         if isinstance(outcome, RpcError) or len(outcome) <= limit:
             return outcome
         text = f"reply of {len(outcome)} bytes, limit {limit} (body_bytes_max)"
-        return RpcError.from_errno(Errno.BAD_RESPONSE, text).over_grpc(
+        return RpcError.from_errno(Errno.BAD_RESPONSE, text)._over_grpc_(
             StatusCode.RESOURCE_EXHAUSTED
         )
 

@@ -439,7 +439,7 @@ class Session(SessionCore):
         self.calls.on_closed(reason)
         for binding in self._engines.bindings:
             for stream in list(binding.streams.values()):
-                stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, reason))
+                stream._end_(RpcError.from_errno(Errno.FAILED_SOCKET, reason))
             binding.act(binding.engine.on_shut)
         if self._drops is not None:
             self._log_drops(self._drops.count, "since the last warning")

@@ -26,7 +26,7 @@ class GuessedCall(InterceptedCall):
             if self.was_set:
                 self.encode(extras)
         # A commit may change the result without `call.response`, so the last check always looks.
-        elif self.was_read or not (self.entered or isinstance(self.outcome, RpcError)):
+        elif self.was_read or not (self._entered_ or isinstance(self.outcome, RpcError)):
             self._compare(snapshot, extras)
 
     def _compare(self, snapshot: Snapshot, extras: Extras) -> None:
@@ -49,6 +49,6 @@ class GuessedCall(InterceptedCall):
         if may_be_closed and self.outcome is earlier:
             return
         self._snapshot = None
-        may_be_changed = len(self.entered) > self._points.observers
-        if may_be_changed and type(self.stored_response) not in SCALARS:
-            self._snapshot = snapshot_of(self.stored_response)
+        may_be_changed = len(self._entered_) > self._points.observers
+        if may_be_changed and type(self._stored_response_) not in SCALARS:
+            self._snapshot = snapshot_of(self._stored_response_)

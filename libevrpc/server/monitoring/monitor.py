@@ -94,13 +94,13 @@ class Monitor:
         path = request.head.path
         if path in ("/connections", "/rpcz"):
             report = self._connections() if path == "/connections" else self._calls(whole)
-            return render(request, report, pages.menu)
+            return render(request, report, pages._menu_)
         try:
             figures = whole.gather(path == "/metrics") if whole else self.figures()
             if path != "/metrics":
                 title = f"Server {whole.address if whole else self._address}"
-                return render(request, self._status(title, figures), pages.menu)
-            own = () if whole else (each for read in pages.metrics for each in read())
+                return render(request, self._status(title, figures), pages._menu_)
+            own = () if whole else (each for read in pages._metrics_ for each in read())
             text = exposition([*self._metrics(figures), *own], figures.families if whole else None)
         except ImportError:
             return HttpReply.text(501, "/metrics needs: pip install 'libevrpc[metrics]'\n")

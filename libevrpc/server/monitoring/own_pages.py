@@ -59,9 +59,9 @@ class OwnPages:
         self.shows_error_texts = not settings.allow
         self.pages = pages = Pages()
         if settings.monitor_pages:
-            pages.monitors = {f"/{name}": MonitorPage(self._page) for name in ("", *pages.menu)}
-            pages.monitors["/docs"] = MonitorPage(self._docs)
-        pages.monitors["/openapi.json"] = MonitorPage(self._openapi)
+            pages._monitors_ = {f"/{name}": MonitorPage(self._page) for name in ("", *pages._menu_)}
+            pages._monitors_["/docs"] = MonitorPage(self._docs)
+        pages._monitors_["/openapi.json"] = MonitorPage(self._openapi)
 
     def figures(self) -> Figures:
         """Return those of this child."""
@@ -69,7 +69,7 @@ class OwnPages:
 
     def families(self) -> list[Family]:
         """Return the metrics that the program has added."""
-        return families_of(each for read in self.pages.metrics for each in read())
+        return families_of(each for read in self.pages._metrics_ for each in read())
 
     def _monitor(self) -> tuple[str, Monitor]:
         """Return the common address, and a monitor of this process."""
@@ -94,7 +94,7 @@ class OwnPages:
 
         _, pool, _, _ = self._read()
         entries = pool[0].calls.methods.by_name
-        return docs_page(self._offers().values(), entries, self.pages.menu, self._needs_token)
+        return docs_page(self._offers().values(), entries, self.pages._menu_, self._needs_token)
 
     def _openapi(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.openapi import openapi_page

@@ -148,7 +148,7 @@ def _protobuf_decoder(method: MethodDescriptor, json: JsonRules) -> Callable[[by
         except DECODE_ERRORS as exc:
             text = f"request is not {with_article(name)}: {exc}"
             error = RpcError.from_errno(Errno.BAD_REQUEST, text)
-            raise error.over_grpc(StatusCode.INTERNAL) from None
+            raise error._over_grpc_(StatusCode.INTERNAL) from None
 
     return decode
 

@@ -142,7 +142,7 @@ def quick_errors_count_as_speed(monkeypatch):
 
 def breakers_ignore_the_other_servers(monkeypatch):
     def may_set_aside(balancer, state):
-        return fmean(each.breaker.closed for each in balancer.states()) > 0.5
+        return fmean(each._breaker_.closed for each in balancer._states_()) > 0.5
 
     monkeypatch.setattr(Balancer, "_may_set_aside", may_set_aside)
 

@@ -34,7 +34,7 @@ from unit_test.encoding.gob.gob_streams import values_of
 )
 def test_the_definition_is_what_go_writes(hint: Any, place: int, name: bytes) -> None:
     """Go defines time.Time as type 67 by 10 ff85 05 01 01 04"Time" 01 ff86 00 00 00."""
-    type_id = schema_of(hint).type_id  # grows with the types that the process has defined
+    type_id = schema_of(hint)._type_id_  # grows with the types that the process has defined
     number, negative = _unsigned(type_id << 1), _unsigned((type_id << 1) - 1)
     content = b"%b%c\1\1%c%b\1%b\0\0\0" % (negative, place, len(name), name, number)
     value = number + b"\0\2ab"
@@ -104,10 +104,10 @@ def test_bytes_go_back_as_the_type_that_they_were_read_from() -> None:
     raw = reader.next_value()
     assert raw is not None
     plain = raw.decode(Plain)
-    [answer] = values_of(GobWriter(reader.table).message(plain))
+    [answer] = values_of(GobWriter(reader._table_).message(plain))
     assert answer.decode(Sent) == SENT
-    types = answer.table.types
-    fields = {name: types[type_id] for name, type_id in types[answer.type_id].fields}
+    types = answer._table_.types
+    fields = {name: types[type_id] for name, type_id in types[answer._type_id_].fields}
 
     def inside(name: str) -> list[Kind]:
         return [types[part].kind for part in fields[name].needs]
@@ -126,8 +126,10 @@ def test_bytes_go_back_as_the_type_that_they_were_read_from() -> None:
 
 def test_without_a_peer_bytes_are_bytes() -> None:
     reader = GobReader()
-    [answer] = values_of(GobWriter(reader.table).message(PlainInner(b"x")))
-    assert answer.table.types[answer.table.types[answer.type_id].fields[0][1]].kind is Kind.BYTES
+    [answer] = values_of(GobWriter(reader._table_).message(PlainInner(b"x")))
+    assert (
+        answer._table_.types[answer._table_.types[answer._type_id_].fields[0][1]].kind is Kind.BYTES
+    )
 
 
 def message(value: Any, hint: Any = None) -> Any:
@@ -137,13 +139,13 @@ def message(value: Any, hint: Any = None) -> Any:
 
 def test_a_value_may_have_its_type_hint_with_it() -> None:
     raw = message(Typed([], list[int]))
-    assert raw.table.types[raw.table.types[raw.type_id].elem].kind is Kind.INT
+    assert raw._table_.types[raw._table_.types[raw._type_id_].elem].kind is Kind.INT
     raw = message(Typed({}, dict[str, float]))
-    assert [raw.table.types[part].kind for part in raw.table.types[raw.type_id].needs] == [
+    assert [raw._table_.types[part].kind for part in raw._table_.types[raw._type_id_].needs] == [
         Kind.STRING, Kind.FLOAT,
     ]  # fmt: skip
     assert raw.decode() == {}
-    assert message(Typed(5, Uint)).type_id == schema_of(Uint).type_id
+    assert message(Typed(5, Uint))._type_id_ == schema_of(Uint)._type_id_
     assert message(Typed(5, int | None)).decode() == 5
     raw = message(SimpleNamespace(Names=Typed(["a"], list[str]), At=Typed(b"x", GobEncoded)))
     assert raw.decode() == {"Names": ["a"], "At": b"x"}

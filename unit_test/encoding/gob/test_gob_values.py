@@ -198,7 +198,7 @@ def test_schemas_are_shown_as_hints() -> None:
         (tuple[complex, ...], "tuple[complex, ...]"),
         (list[Any], "list[Any]"),
     ):
-        assert schema_of(hint).shown == shown
+        assert schema_of(hint)._shown_ == shown
 
 
 def test_a_namespace_is_a_struct_without_a_name() -> None:
@@ -337,7 +337,7 @@ def test_a_dataclass_that_refuses_its_fields_is_named() -> None:
 
 def test_types_that_hold_each_other_are_made_once() -> None:
     assert schema_of(Node) is schema_of(Node)
-    assert schema_of(Node | None).type_id == schema_of(Node).type_id
-    assert schema_of(Node | None).is_struct
-    assert not schema_of(int | None).is_struct
+    assert schema_of(Node | None)._type_id_ == schema_of(Node)._type_id_
+    assert schema_of(Node | None)._is_struct_
+    assert not schema_of(int | None)._is_struct_
     assert schema_of(schema_of(int)) is schema_of(int)

@@ -64,63 +64,6 @@ MADE_BY_US = {
 }
 """Classes that programs receive but never construct: their constructors may change."""
 
-INTERNAL = {
-    "libevrpc.Balancer": "claim_probe finished limit_reached next_probe_s on_error pick"
-    " probe_by_calls probed set_aside started states update all_fail aside_share_max compare"
-    " counts_every_call faults prefer_tags",
-    "libevrpc.Call": "passed",
-    "libevrpc.CallFuture": "avoid_servers_of run run_after servers set_exception set_result start"
-    " is_orphaned settle"
-    " on_cancel",
-    "libevrpc.ClientController": "note_end note_error note_reply take_outcome",
-    "libevrpc.EndpointState": "add_latency add_wait breaker forget_latency peak_s results tier"
-    " share update",
-    "libevrpc.HttpRegistry": "answer",
-    "libevrpc.RpcClient": "after_fork call_options client_protocol new_call new_future"
-    " new_oneway route default_options typed_spec client_profile close_routes options_and_request",
-    "libevrpc.RpcError": "grpc_code over_grpc",
-    "libevrpc.HttpReply": "sent_body sent_headers",
-    "libevrpc.RpcServer": "after_fork",
-    "libevrpc.RpcServer.pages": "add_upgrade menu metrics monitors probes routes stopping upgrades"
-    " withhold",
-    "libevrpc.ServerController": "code_is_set deferred run_cancel_hooks tell_cancelled"
-    " aborted drop_cancel_hooks",
-    "libevrpc.Stream": "accept after_fork end notify on_end on_event push streams",
-    **{
-        f"{module}.{kind}Method": "client encode options spec"
-        for module in ("libevrpc", "libevrpc.aio")
-        for kind in ("Stub", "BidiStreaming", "ClientStreaming", "ServerStreaming")
-    },
-    "libevrpc.aio.RpcClient": "after_fork call_options client_protocol route"
-    " default_options typed_spec client_profile close_routes options_and_request",
-    "libevrpc.StreamCall": "exchange",
-    "libevrpc.Stub": "METHOD_CLASSES",
-    "libevrpc.aio.StreamCall": "exchange",
-    "libevrpc.aio.Stub": "METHOD_CLASSES",
-    "libevrpc.core.gob.GobReader": "table",
-    "libevrpc.core.gob.EncodedValue": "data inner",
-    "libevrpc.core.gob.RawValue": "data pos table type_id",
-    "libevrpc.core.gob.Schema": "definition elem fields head is_struct key kind length make name"
-    " needs shown type_id weight zero",
-    "libevrpc.grpc.ChannelCredentials": "ssl_context",
-    "libevrpc.grpc.ServerCertificateConfiguration": "load",
-    "libevrpc.grpc.ServerCredentials": "local renewed tls",
-    "libevrpc.grpc.aio.ServicerContext": "dump load",
-    "libevrpc.lars.Connection": "on_bytes on_eof on_shut",
-    "libevrpc.lars.LarsClient": "after_fork",
-    "libevrpc.lars.TcpClient": "dispatch loops",
-    "libevrpc.lars.TcpServer": "dispatch loops",
-    "libevrpc.lars.UdpServer": "dispatch loops",
-    "libevrpc.logqueue.LogQueue": "after_fork",
-    "libevrpc.mprpc.MprpcController": "set_call",
-    "libevrpc.testing.Controller": "code_is_set deferred run_cancel_hooks"
-    " aborted drop_cancel_hooks",
-    "libevrpc.testing.Faults": "take",
-    "libevrpc.tinyrpc.MultiServersDiscovery": "add_client remove_client",
-    "libevrpc.tinyrpc.XClient": "set_servers",
-}
-"""Members without an underscore that are documented as ours, or not at all."""
-
 SERVICES = ("evrpc.Center", "evrpc.Internal")
 """The services that libevrpc's processes call on each other."""
 
@@ -158,12 +101,10 @@ def python_names() -> Iterator[tuple[str, Entry]]:
 
 def members(path: str, kind: type) -> Iterator[tuple[str, Entry]]:
     """Yield what users find in objects of a class, and in those that it leads them to."""
-    internal = INTERNAL.get(path, "").split()
     for name in names_in(kind):
-        if name not in internal:
-            member = member_of(kind, name)
-            yield f"{path}.{name}", used(member)
-            yield from reached(f"{path}.{name}", getattr(member, "fget", member))
+        member = member_of(kind, name)
+        yield f"{path}.{name}", used(member)
+        yield from reached(f"{path}.{name}", getattr(member, "fget", member))
 
 
 def reached(path: str, owner: Any) -> Iterator[tuple[str, Entry]]:
@@ -265,7 +206,7 @@ def settings() -> Iterator[tuple[str, Entry]]:
     """Yield every setting of each role: default, variable, and which values it takes."""
     module = importlib.import_module("libevrpc.settings")
     refusal = importlib.import_module("libevrpc").ConfigError
-    for kind in importlib.import_module("libevrpc.config.settings").KINDS.values():
+    for kind in importlib.import_module("libevrpc.config.kinds").KINDS.values():
         for field in dataclasses.fields(kind):
             rule = field.metadata["rule"]
             variable = f"LIBEVRPC_{kind.SECTION}_{field.name}".upper()

@@ -336,7 +336,7 @@ def test_a_client_compresses_a_stream_as_its_request_says():
 
 
 def test_our_clients_keep_their_code_where_grpc_prescribes_another():
-    error = RpcError.from_errno(Errno.BAD_REQUEST, "").over_grpc(StatusCode.INTERNAL)
+    error = RpcError.from_errno(Errno.BAD_REQUEST, "")._over_grpc_(StatusCode.INTERNAL)
     trailers = dict(headers.write_status(error))
     found = headers.read_status(dict([headers.ACCEPT_ENCODING], **trailers))
     assert (trailers["grpc-status"], found.code, found.errno) == ("13", error.code, error.errno)

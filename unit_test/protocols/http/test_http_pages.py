@@ -140,7 +140,7 @@ def test_a_method_may_answer_a_page(serve: Serve, peer: Peer) -> None:
 def test_a_path_must_be_one_and_free(path: str) -> None:
     pages = Pages()
     pages.add("/health", lambda request: HttpReply(200))
-    pages.add_upgrade("/taken", Upgrade(b"", lambda token: Shout()))
+    pages._add_upgrade_("/taken", Upgrade(b"", lambda token: Shout()))
     with pytest.raises(UsageError, match="page"):
         pages.add(path, lambda request: HttpReply(200))
 
@@ -150,7 +150,7 @@ def test_pages_are_bounded() -> None:
     for number in range(PAGES_MAX):
         pages.add(f"/{number}", lambda request: HttpReply(200))
     with pytest.raises(UsageError, match="1000 pages"):
-        pages.add_upgrade("/more", Upgrade(b"", lambda token: Shout()))
+        pages._add_upgrade_("/more", Upgrade(b"", lambda token: Shout()))
 
 
 class Shout(ToyEngine):
@@ -186,7 +186,7 @@ class Shout(ToyEngine):
 def test_connect_changes_to_another_protocol(serve: Serve, peer: Peer) -> None:
     serving = serve()
     greeting = b"HTTP/1.0 200 Connected to RPC\n\n"
-    serving.server.pages.add_upgrade("/_shout_", Upgrade(greeting, Shout))
+    serving.server.pages._add_upgrade_("/_shout_", Upgrade(greeting, Shout))
     http = peer(serving)
     http.echo("before")
     http.send(b"CONNECT /_shout_ HTTP/1.1\r\nHost: a\r\n\r\na?bc?")

@@ -262,4 +262,4 @@ def test_in_mprpcs_tree_each_method_is_looked_up() -> None:
         ("127.0.0.1:9", "echo.EchoService"),
     ):
         with RpcClient(target, wire="mprpc") as client:
-            assert client.stub(ECHO).Echo.spec.lookup == looked
+            assert client.stub(ECHO).Echo._spec_.lookup == looked

@@ -208,7 +208,7 @@ def test_a_client_that_closes_delays_no_update_of_the_others(
     discovery = MultiServersDiscovery([first])
     leaving = XClient(discovery)
     with XClient(discovery) as staying:
-        route, closer = RpcClient.route, threading.Thread(target=leaving.Close)
+        route, closer = RpcClient._route_, threading.Thread(target=leaving.Close)
 
         def racing(client: RpcClient, service: str) -> Any:
             """Close the first client while it is being updated."""
@@ -218,7 +218,7 @@ def test_a_client_that_closes_delays_no_update_of_the_others(
             return route(client, service)
 
         with monkeypatch.context() as patches:
-            patches.setattr(RpcClient, "route", racing)
+            patches.setattr(RpcClient, "_route_", racing)
             discovery.Update([second])
         closer.join()
         assert staying.Servers() == [second]

@@ -81,8 +81,10 @@ class _AgentBalancer(LarsBalancer):
                     self._ask_at_s = now_s + PAUSE_S
         return ""
 
-    def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None) -> None:
-        super().finished(endpoint, now_s, latency_s, ok)
+    def _finished_(
+        self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None
+    ) -> None:
+        super()._finished_(endpoint, now_s, latency_s, ok)
         if ok is not None:
             self._agent.report(*self._module, endpoint.host, endpoint.port, int(not ok))
 

@@ -131,8 +131,8 @@ class LarsClient:
         self._closed = True
         self._close_idle()
 
-    def after_fork(self) -> None:
-        """Leave the sockets to the parent process. Called in a forked child. Not for users."""
+    def _after_fork_(self) -> None:
+        """Leave the sockets to the parent process. Called in a forked child."""
         self._lock = threading.Lock()
         self._close_idle()
 

@@ -1,0 +1,51 @@
+"""The names under which earlier releases offered internal members of public classes.
+
+Such a member is spelled `_name_`. The leading underscore hides it from editors. The trailing one
+keeps it apart from the private names of a program's subclass, as in `enum` and `ctypes`.
+"""
+
+from collections.abc import Callable
+from inspect import isfunction
+from operator import attrgetter
+from typing import Any, TypeVar
+
+__all__: list[str] = []
+
+_Class = TypeVar("_Class", bound=type)
+
+
+def also_named(*names: str) -> Callable[[_Class], _Class]:
+    """Offer each member `_name_` of a class as `name` too, unseen by editors and type checkers.
+
+    The library uses only `_name_`, so an alias costs its calls nothing. A subclass may override a
+    method under either name.
+    """
+
+    def decorate(owner: Any) -> Any:
+        methods = [name for name in names if isfunction(vars(owner).get(f"_{name}_"))]
+        for name in names:
+            internal = f"_{name}_"
+            setattr(owner, name, vars(owner)[internal] if name in methods else _alias_of(internal))
+
+        def init_subclass(subclass: type, /, **keywords: Any) -> None:
+            super(owner, subclass).__init_subclass__(**keywords)
+            for name in methods:
+                _override_both(subclass, (name, f"_{name}_"))
+
+        if methods:
+            owner.__init_subclass__ = classmethod(init_subclass)
+        return owner
+
+    return decorate
+
+
+def _alias_of(attribute: str) -> property:
+    return property(attrgetter(attribute), lambda self, value: setattr(self, attribute, value))
+
+
+def _override_both(subclass: type, spellings: tuple[str, str]) -> None:
+    """Give both spellings of a method the nearest definition that either of them has."""
+    bases = map(vars, subclass.__mro__)
+    nearest = next(base[name] for base in bases for name in spellings if name in base)
+    for name in spellings:
+        setattr(subclass, name, nearest)
