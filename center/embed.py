@@ -15,7 +15,7 @@ import sys
 import threading
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 from center.__main__ import REFUSAL
 from center.runner import Runner, credentials_of
@@ -27,6 +27,9 @@ from libevrpc.config.loading import INTERNAL
 from libevrpc.errors import ConfigError
 from libevrpc.gen import center_pb2
 from libevrpc.system import system
+
+if TYPE_CHECKING:
+    from libevrpc.gen.arguments import CenterArguments
 
 __all__ = ["CenterNode"]
 
@@ -65,7 +68,7 @@ class CenterNode:
         config: str | Path | None = None,
         new_cluster: bool = False,
         in_process: bool = False,
-        **settings: Any,
+        **settings: Unpack[CenterArguments],
     ) -> None:
         self._config = load_center(
             center_id, centers_list, config=config, new_cluster=new_cluster, settings=settings

@@ -1,16 +1,24 @@
 """libevrpc: RPC for Python, with service discovery and load balancing.
 
-A server::
+A service is a class with type annotations::
 
-    server = RpcServer("127.0.0.1:9998")
-    server.add_service(Echo(), echo_pb2.DESCRIPTOR.services_by_name["EchoService"])
+    import libevrpc
+
+    @libevrpc.service
+    class Greeter:
+        def greet(self, name: str) -> str:
+            return f"Hello, {name}"
+
+A server offers it::
+
+    server = libevrpc.RpcServer("127.0.0.1:9998", edition="0.4")
+    server.add_object(Greeter())
     server.run()
 
-A client::
+A client calls it through a proxy, whose calls a type checker can check::
 
-    with RpcClient("127.0.0.1:9998") as client:
-        stub = client.stub(echo_pb2.DESCRIPTOR.services_by_name["EchoService"])
-        response = stub.Echo(echo_pb2.EchoRequest(request="hi"), timeout_s=1.0)
+    with libevrpc.RpcClient("127.0.0.1:9998", edition="0.4") as client:
+        print(client.proxy(Greeter).greet("Ada"))
 """
 
 from __future__ import annotations
@@ -29,6 +37,7 @@ from libevrpc.errors import (
 )
 
 if TYPE_CHECKING:
+    from libevrpc import grpc as grpc
     from libevrpc.balancing.balancers import Balancer, EndpointState
     from libevrpc.call.batched import batched
     from libevrpc.call.hooks import lifespan, on_start, on_stop
@@ -156,19 +165,21 @@ _MODULES = {
 the client, and a client never the server."""
 
 
-def __getattr__(name: str) -> Any:
-    """Import a public name at its first use. Any thread."""
-    if name == "grpc":  # it is not in `__all__`, since it needs an extra
-        return import_module(f"{__name__}.grpc")
-    module = _MODULES.get(name)
-    if module is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    try:
-        imported = import_module(f"{__name__}.{module}")
-    except AttributeError as exc:  # `from libevrpc import` would hide it, as a missing name.
-        raise ImportError(f"cannot import {name} from {__name__}: {exc}") from exc
-    value = globals()[name] = getattr(imported, name)
-    return value
+if not TYPE_CHECKING:  # A type checker that saw this function would accept every name.
+
+    def __getattr__(name: str) -> Any:
+        """Import a public name at its first use. Any thread."""
+        if name == "grpc":  # it is not in `__all__`, since it needs an extra
+            return import_module(f"{__name__}.grpc")
+        module = _MODULES.get(name)
+        if module is None:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        try:
+            imported = import_module(f"{__name__}.{module}")
+        except AttributeError as exc:  # `from libevrpc import` would hide it, as a missing name.
+            raise ImportError(f"cannot import {name} from {__name__}: {exc}") from exc
+        value = globals()[name] = getattr(imported, name)
+        return value
 
 
 def __dir__() -> list[str]:

@@ -11,14 +11,15 @@ from these rows.
 import os
 from collections.abc import Mapping
 from enum import Enum
-from typing import NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 from libevrpc.errors import ConfigError
 
 __all__: list[str] = []  # programs set a setting or a variable, and import nothing
 
-EDITIONS = ("0.2", "0.3", "0.4")
-DEFAULT_EDITION = "0.3"
+Edition = Literal["0.2", "0.3", "0.4"]
+EDITIONS: tuple[Edition, ...] = get_args(Edition)
+DEFAULT_EDITION: Edition = "0.3"
 """No rule holds in this edition: each row describes a difference from it."""
 VARIABLE = "LIBEVRPC_COMPAT"
 

@@ -35,7 +35,7 @@ import atexit
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Unpack
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 
@@ -53,6 +53,10 @@ from libevrpc.errors import ConfigError, Errno, EvrpcError, RpcError, UsageError
 from libevrpc.registry.targets import parse_targets
 from libevrpc.server.server import RpcServer
 from libevrpc.server.services.services import service_base
+
+if TYPE_CHECKING:
+    from libevrpc.client.arguments import ClientKeywords
+    from libevrpc.server.arguments import ProviderKeywords
 
 __all__ = [
     "MprpcApplication",
@@ -272,7 +276,7 @@ class RpcProvider:
         ConfigError: the file lacks an address, or a setting is invalid.
     """
 
-    def __init__(self, **settings: Any) -> None:
+    def __init__(self, **settings: Unpack[ProviderKeywords]) -> None:
         config = MprpcApplication.GetInstance().GetConfig()
         host = config.require("rpcserverip", "127.0.0.1")
         port = config.require("rpcserverport", "8000")
@@ -395,8 +399,9 @@ class MprpcChannel:
         ConfigError: the target or the configuration is invalid.
     """
 
-    def __init__(self, target: str | None = None, **settings: Any) -> None:
-        self._own = None if target is None else RpcClient(target, **{"wire": "mprpc", **settings})
+    def __init__(self, target: str | None = None, **settings: Unpack[ClientKeywords]) -> None:
+        given: ClientKeywords = {"wire": "mprpc", **settings}
+        self._own = None if target is None else RpcClient(target, **given)
         if self._own is None and settings:
             raise UsageError("only a channel with a target takes settings; write them in the file")
         self._client = self._own or MprpcApplication.GetInstance().client()

@@ -2,20 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol, Unpack
 
 import pytest
 
 if TYPE_CHECKING:
+    from libevrpc.call.interception import Interceptor
+    from libevrpc.server.arguments import ServeKeywords
     from libevrpc.testing import Served
+
+    class Serve(Protocol):
+        """Has the signature of `libevrpc.testing.serve`."""
+
+        def __call__(
+            self,
+            *services: object,
+            interceptors: Iterable[Interceptor] = (),
+            **settings: Unpack[ServeKeywords],
+        ) -> Served:
+            """Start a server, and return it with its clients."""
+
 
 __all__ = ["rpc_serve"]
 
 
 @pytest.fixture
-def rpc_serve() -> Iterator[Callable[..., Served]]:
+def rpc_serve() -> Iterator[Serve]:
     """Provide a pytest fixture that starts servers and stops them at the end of the test.
 
     Call it with the arguments of `libevrpc.testing.serve`. The server is running when it returns.

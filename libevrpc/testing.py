@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from math import inf
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from libevrpc import aio
 from libevrpc.call.interception import Call, Interceptor, converter
@@ -31,10 +31,15 @@ from libevrpc.server.parts import ServerParts
 from libevrpc.server.server import RpcServer, parts_of
 from libevrpc.server.services.methods import MethodEntry
 
+if TYPE_CHECKING:
+    from libevrpc.server.arguments import ServeKeywords
+
 __all__ = ["Controller", "Faults", "Served", "serve"]
 
 
-def serve(*services: object, interceptors: Iterable[Interceptor] = (), **settings: Any) -> Served:
+def serve(
+    *services: object, interceptors: Iterable[Interceptor] = (), **settings: Unpack[ServeKeywords]
+) -> Served:
     """Return a server on a free loopback port and its clients, for `with` or `async with`.
 
     The variables of settings and `LIBEVRPC_CONFIG` are ignored, so they cannot make a test join a
@@ -52,7 +57,8 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
     defaults = _defaults_of(ServerSettings, usual | deciding)
     for name in ("half_request_timeout_s", "handshake_timeout_s"):
         del defaults[name]  # if given, they limit the total time
-    server = RpcServer(interceptors=interceptors, **(defaults | settings))
+    defaults.update(settings)
+    server = RpcServer(interceptors=interceptors, **defaults)
     for each in services:
         if isinstance(each, tuple) and isinstance(each[-1], type):
             server.add_object(*each)

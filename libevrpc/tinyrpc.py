@@ -29,9 +29,9 @@ from __future__ import annotations
 import itertools
 import random
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
 
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.channel.pending import ClientCall
@@ -41,6 +41,10 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.server.server import RpcServer
+
+if TYPE_CHECKING:
+    from libevrpc.config.choices import BalancerName
+    from libevrpc.server.arguments import ProviderKeywords
 
 __all__ = [
     "Client",
@@ -64,7 +68,7 @@ RandomSelect: Final = 0
 """The mode in which `XClient` picks a random server for each call."""
 RoundRobinSelect: Final = 1
 """The mode in which `XClient` calls its servers in turn."""
-_BALANCERS = {RandomSelect: "random", RoundRobinSelect: "round_robin"}
+_BALANCERS: dict[int, BalancerName] = {RandomSelect: "random", RoundRobinSelect: "round_robin"}
 
 _SHUT_DOWN = "connection is shut down"
 _FOREVER_S = 86400.0
@@ -84,10 +88,12 @@ class Option:
         Dialect: `tinyrpc`, whose servers answer the handshake, or `geerpc`, whose servers do not.
     """
 
-    CodecType: str = "application/gob"
+    CodecType: Literal["application/gob", "application/json", "application/msgpack"] = (
+        "application/gob"
+    )
     ConnectTimeout: float = 10.0
     HandleTimeout: float = 0.0
-    Dialect: str = "tinyrpc"
+    Dialect: Literal["tinyrpc", "geerpc"] = "tinyrpc"
 
     def settings(self) -> dict[str, Any]:
         """Return the option as settings of an `RpcClient`.
@@ -450,7 +456,7 @@ class Server:
             self._server.add_object(receiver, name=name, methods=methods)
         self._objects[name] = receiver, methods
 
-    def Listen(self, network: str, addr: str, **settings: Any) -> str:
+    def Listen(self, network: str, addr: str, **settings: Unpack[ProviderKeywords]) -> str:
         """Serve in the background, and return the address in the form that `XDial` takes.
 
         Args:
@@ -469,7 +475,7 @@ class Server:
             raise
         return _go_address(parse_endpoint(server.address))
 
-    def Accept(self, network: str, addr: str, **settings: Any) -> None:
+    def Accept(self, network: str, addr: str, **settings: Unpack[ProviderKeywords]) -> None:
         """Serve like `Listen`, but block until SIGTERM or SIGINT. Call it on the main thread."""
         self._make(network, addr, settings).run()
 
@@ -478,7 +484,7 @@ class Server:
         if self._server is not None:
             self._server.stop()
 
-    def _make(self, network: str, addr: str, settings: dict[str, Any]) -> RpcServer:
+    def _make(self, network: str, addr: str, settings: Mapping[str, Any]) -> RpcServer:
         if self._server is not None:
             raise UsageError("this server listens already")
         if network not in ("tcp", "unix"):

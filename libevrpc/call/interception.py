@@ -21,11 +21,14 @@ import inspect
 from collections.abc import Callable, Iterable
 from functools import partial
 from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
-from typing import Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from libevrpc.aliases import also_named
 from libevrpc.errors import UsageError
 from libevrpc.native import accelerated
+
+if TYPE_CHECKING:
+    from libevrpc.call.controllers import EitherController
 
 Interceptor = Callable[["Call"], object]
 REPEATS_MAX = 16
@@ -89,10 +92,10 @@ class Call:
         repeatable: bool = False,
     ) -> None:
         self.side = side
-        self.service = method.service
-        self.method = method.method
-        self.streams_requests = method.streams.requests
-        self.streams_responses = method.streams.responses
+        self.service: str = method.service
+        self.method: str = method.method
+        self.streams_requests: bool = method.streams.requests
+        self.streams_responses: bool = method.streams.responses
         self.request = request
         self.metadata = metadata
         self.deadline_s = deadline_s
@@ -106,9 +109,10 @@ class Call:
         self._repeats_left_ = REPEATS_MAX if repeatable else 0
 
     @property
-    def controller(self) -> Any:
-        """The `ClientController` or `ServerController`."""
-        return self._holder_.controller or self._holder_.new_controller()
+    def controller(self) -> EitherController:
+        """The `ClientController` or `ServerController`. Type checkers allow the members of both."""
+        found: EitherController = self._holder_.controller or self._holder_.new_controller()
+        return found
 
     @controller.setter
     def controller(self, value: Any) -> None:

@@ -62,9 +62,9 @@ from libevrpc.registry.targets import Target, parse_target
 
 if TYPE_CHECKING:
     import ssl
-    from pathlib import Path
 
     from libevrpc.call.contract import MethodContract
+    from libevrpc.config.choices import BalancerName, Wire
     from libevrpc.gen.arguments import ClientArguments
 
 _SPECS_KEPT_MAX = 1024
@@ -120,10 +120,10 @@ class ClientBase:
         self,
         target: str | None = None,
         *,
-        wire: str | None = None,
-        balancer: str | type[Balancer] | None = None,
+        wire: Wire | None = None,
+        balancer: BalancerName | type[Balancer] | None = None,
         timeout_s: float | None = None,
-        config: str | Path | None = None,
+        config: str | os.PathLike[str] | None = None,
         interceptors: Iterable[Interceptor] = (),
         ssl_context: ssl.SSLContext | None = None,
         **settings: Unpack[ClientArguments],
@@ -712,7 +712,7 @@ def _copied_client(kind: type[ClientBase], target: str, settings: dict[str, Any]
     return client
 
 
-def _target_of(given: object, config: str | Path | None) -> Target:
+def _target_of(given: object, config: str | os.PathLike[str] | None) -> Target:
     """Return the given target, or else that of the settings."""
     if isinstance(given, str):
         return parse_target(given)

@@ -29,6 +29,7 @@ class Settings(_WithOrigins):
     """Base of all kinds of settings: checks every value when an object is made."""
 
     SECTION: ClassVar[str]
+    """The name of the section in an ini file."""
 
     @contextlib.contextmanager
     def located(self, usual: str = "") -> Iterator[None]:

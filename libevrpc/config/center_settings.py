@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, get_args
 
 from libevrpc.config import rules
 from libevrpc.config.base import Settings
+from libevrpc.config.choices import Assignment, ClientCert, LogLevel, PortTls, Security
 from libevrpc.config.rules import require
 
 VOTE_RETRY_MIN_S = 0.1
@@ -39,8 +40,8 @@ class CenterSettings(Settings):
     )
     patience_s: float = rules.center_span(
         0.5,
-        "a follower that gets no heartbeat for this long starts an election, and a leader without"
-        " answers steps down. After pauses, centers wait up to 2.5 s for some minutes",
+        "a follower that gets no heartbeat for this long starts an election, and a leader"
+        " without answers steps down. After pauses, centers wait longer for a while",
     )
     finalize_wait_s: float = rules.center_span(
         0.05, "how long an election with a winner waits for a better candidate", 0.0
@@ -75,33 +76,33 @@ class CenterSettings(Settings):
     suspect_max_s: float = rules.center_span(
         60.0, "maximum time for which silent servers are kept as suspects"
     )
-    assignment: str = rules.setting(
-        "slots", "how virtual nodes are assigned to servers", choices=("slots", "ring")
+    assignment: Assignment = rules.setting(
+        "slots", "how virtual nodes are assigned to servers", choices=get_args(Assignment)
     )
     key_file: str = rules.setting(
         "", "file with this center's secret key, needed if the centers list has public keys"
     )
     token_file: str = rules.token_file("required from servers and clients")
-    tls: str = rules.tls()
+    tls: PortTls = rules.tls()
     tls_cert_file: str = rules.tls_cert_file()
     tls_key_file: str = rules.tls_key_file()
     tls_ca_file: str = rules.setting(
         "", "PEM file of the CAs that issue the certificates of clients and centers"
     )
-    tls_client_cert: str = rules.tls_client_cert()
+    tls_client_cert: ClientCert = rules.tls_client_cert()
     list_generation: int = rules.count(
         1, "version of the centers list. Raise it by one with each change of the list"
     )
     threads: int = rules.count(2, "number of event loop threads that serve clients", at_most=64)
-    security: str = rules.security(
+    security: Security = rules.security(
         "with `loopback`, centers on other machines need keys, and a token or client"
         " certificates. `none` turns this check off"
     )
-    log_level: str = rules.log_level()
+    log_level: LogLevel = rules.log_level()
     clients_max: int = rules.count(
         20_000,
         "maximum number of clients that wait at this center for a change. Further clients poll"
-        " every 5 s. The same limit applies separately to xDS streams",
+        " instead. The same limit applies separately to xDS streams",
         at_most=400_000,
     )
     xds: bool = rules.setting(
@@ -113,7 +114,7 @@ class CenterSettings(Settings):
         " as in `Stock=stock, *=ops`. Once there is a rule, identities that no rule names are"
         " read-only",
     )
-    probe_listen: str = rules.probe_listen("center")
+    probe_listen: str = rules.probe_listen()
 
     def _check_together_(self) -> None:
         """See `Settings._check_together_`."""

@@ -3,29 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, get_args
 
+from libevrpc.compat import Edition
 from libevrpc.config import rules
 from libevrpc.config.base import Settings
+from libevrpc.config.choices import BalancerName, ClientTls, Codec, Compression, DnsIdentity, Wire
 from libevrpc.config.rules import BODY_BYTES_LEAST, KIB, MIB, require, spelled_tags
-
-WIRE_NAMES = (
-    "prpc",
-    "mprpc",
-    "mprpc-be",
-    "tinyrpc",
-    "tinyrpc-http",
-    "geerpc",
-    "geerpc-http",
-    "grpc",
-)
-"""The protocols of the client."""
-
-CODEC_NAMES = ("gob", "json", "msgpack")
-"""How bodies are written in the protocols of TinyRPC and gee-rpc."""
-
-BALANCER_NAMES = ("p2c", "round_robin", "random", "weighted", "vnode", "lars")
-"""The built-in balancers; a program may pass a class of its own instead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +18,8 @@ class ClientSettings(Settings):
 
     SECTION: ClassVar[str] = "client"
 
-    wire: str = rules.setting(
-        "prpc", "protocol in which the client calls its servers", choices=WIRE_NAMES
+    wire: Wire = rules.setting(
+        "prpc", "protocol in which the client calls its servers", choices=get_args(Wire)
     )
     timeout_s: float = rules.span(5.0, "default timeout of a unary call, including its retries")
     stream_timeout_s: float = rules.span(3600.0, "default timeout of a whole streaming call")
@@ -47,8 +31,8 @@ class ClientSettings(Settings):
     )
     connect_timeout_s: float = rules.span(
         1.0,
-        "timeout for connecting, shared by all addresses of a host name. A center may take twice"
-        " as long to answer, up to half of `timeout_s`, and at least 2 s",
+        "timeout for connecting, shared by all addresses of a host name. It also sets how long a"
+        " center may take to answer",
     )
     resolve_timeout_s: float = rules.span(2.0, "timeout for resolving a host name")
     retries_max: int = rules.count(
@@ -77,8 +61,8 @@ class ClientSettings(Settings):
     eject_outliers: bool = rules.setting(
         True, "send only probe calls to a server that fails more often or is slower than the others"
     )
-    balancer: str = rules.setting(
-        "p2c", "algorithm that chooses the server for each call", choices=BALANCER_NAMES
+    balancer: BalancerName = rules.setting(
+        "p2c", "algorithm that chooses the server for each call", choices=get_args(BalancerName)
     )
     prefer_tags: tuple[str, ...] = rules.setting(
         (),
@@ -87,7 +71,7 @@ class ClientSettings(Settings):
     )
     set_aside_min_s: float = rules.span(
         0.1,
-        "how long the client avoids a failing server at first. The time doubles if the server"
+        "how long the client avoids a failing server at first. The time grows if the server"
         " keeps failing",
     )
     set_aside_max_s: float = rules.span(
@@ -118,18 +102,20 @@ class ClientSettings(Settings):
         "maximum size of the requests waiting to be sent on one connection. Further blocking and"
         " awaited calls wait. Futures and one-way calls fail with RESOURCE_EXHAUSTED (1011)",
     )
-    compress: str = rules.setting(
+    compress: Compression = rules.setting(
         "none",
         "compression of requests. PRPC supports all choices, gRPC all but `snappy`, and other"
         " protocols only `none`",
-        choices=("none", "gzip", "zlib", "snappy"),
+        choices=get_args(Compression),
     )
     checksum: bool = rules.setting(False, "send a CRC-32C with each request (PRPC only)")
     log_calls: bool = rules.setting(
         False, "log a line for each request and each reply (logger libevrpc.calls.client)"
     )
-    codec: str = rules.setting(
-        "gob", "encoding of messages in the protocols of TinyRPC and gee-rpc", choices=CODEC_NAMES
+    codec: Codec = rules.setting(
+        "gob",
+        "encoding of messages in the protocols of TinyRPC and gee-rpc",
+        choices=get_args(Codec),
     )
     handle_timeout_s: float = rules.span(
         0.0,
@@ -141,10 +127,10 @@ class ClientSettings(Settings):
         "", "folder for data that survives a restart. If empty, the user's state folder is used"
     )
     token_file: str = rules.token_file("sent to every server and center that is called")
-    tls: str = rules.setting(
+    tls: ClientTls = rules.setting(
         "auto",
         "whether to use TLS. `auto` requires TLS once a TLS file or `tls_server_name` is set",
-        choices=("auto", "off", "required"),
+        choices=get_args(ClientTls),
     )
     tls_ca_file: str = rules.setting(
         "",
@@ -158,13 +144,13 @@ class ClientSettings(Settings):
         "name expected in the servers' certificates. If empty, it is the host that the client"
         " connects to",
     )
-    registry_tls: str = rules.registry_tls()
+    registry_tls: ClientTls = rules.registry_tls()
     stream_buffer_bytes_max: int = rules.stream_buffer()
-    tls_dns_identity: str = rules.setting(
+    tls_dns_identity: DnsIdentity = rules.setting(
         "name",
         "what the certificates of a `dns://` target must contain. `name` is the name in the"
         " target. `address` is the address that DNS returned, which lets DNS choose the identity",
-        choices=("name", "address"),
+        choices=get_args(DnsIdentity),
     )
     even_keys: bool = rules.setting(
         False,
@@ -183,7 +169,7 @@ class ClientSettings(Settings):
         " (PRPC only). Otherwise, the shared port of a server leads to one process",
     )
     decoded_bytes_max: int = rules.decoded_bytes()
-    edition: str = rules.edition()
+    edition: Edition = rules.edition()
 
     def _check_together_(self) -> None:
         """See `Settings._check_together_`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
     from libevrpc.config.base import Settings
@@ -34,7 +34,7 @@ def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:
     return "required" if any((*files, getattr(settings, "tls_server_name", ""), asks)) else "off"
 
 
-def registry_tls_mode(settings: ServerSettings | ClientSettings) -> str:
+def registry_tls_mode(settings: ServerSettings | ClientSettings) -> Literal["required", "off"]:
     """Return `required` or `off`: the setting `tls` for the connections to centers."""
     mode = tls_mode(settings) if settings.registry_tls == "auto" else settings.registry_tls
     return "required" if mode == "required" else "off"

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, get_args
 
 from libevrpc.config import rules
 from libevrpc.config.base import Settings
+from libevrpc.config.choices import IpOrder, ReportCounts, Security
 
 _LARS_SECURITY = (
     "with `loopback`, addresses that other machines can reach are refused, because Lars has"
@@ -33,11 +34,11 @@ class AgentSettings(Settings):
         ("127.0.0.1:7779",),
         "address of each reporter, separated by commas. If empty, nothing is reported",
     )
-    ip_order: str = rules.setting(
+    ip_order: IpOrder = rules.setting(
         "host",
         "byte order of IP addresses between the agent and its callers. Use `network` for clients"
         " that copy the number into an in_addr without htonl",
-        choices=("host", "network"),
+        choices=get_args(IpOrder),
     )
     caller: str = rules.setting(
         "",
@@ -88,12 +89,12 @@ class AgentSettings(Settings):
     modules_max: int = rules.count(
         50_000, "maximum number of modules. Requests for further modules get return code 2"
     )
-    security: str = rules.security(_LARS_SECURITY)
-    report_counts: str = rules.setting(
+    security: Security = rules.security(_LARS_SECURITY)
+    report_counts: ReportCounts = rules.setting(
         "increments",
         "what a report contains. libevrpc's reporter needs `increments`, the calls since the last"
         " report. The original Lars reporter needs running `totals`",
-        choices=("increments", "totals"),
+        choices=get_args(ReportCounts),
     )
 
 
@@ -130,7 +131,7 @@ class RoutesSettings(Settings):
         "maximum number of modules that one connection may request. A connection that requests"
         " more is closed",
     )
-    security: str = rules.security(_LARS_SECURITY)
+    security: Security = rules.security(_LARS_SECURITY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,4 +172,4 @@ class ReporterSettings(Settings):
         "alert thresholds for individual modules, each written `MODID.CMDID:ERR_RATE:OVERLOADED`,"
         " as in `1.1:0.05:2, 7.3:1:0`",
     )
-    security: str = rules.security(_LARS_SECURITY)
+    security: Security = rules.security(_LARS_SECURITY)

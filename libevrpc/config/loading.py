@@ -15,7 +15,7 @@ import os
 import re
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING, Any, TypeVar, cast, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, get_origin, get_type_hints
 
 from libevrpc import compat
 from libevrpc.config.base import Settings, rules_of
@@ -146,8 +146,14 @@ def parse_value(kind: type[Settings], name: str, text: str) -> object:
     return value
 
 
-_types_of: Callable[[type], Mapping[str, object]] = cache(get_type_hints)
-"""Returns the type of each setting. Evaluating the annotations takes milliseconds."""
+def _read_types(kind: type) -> Mapping[str, object]:
+    """Return the class of each setting's values."""
+    hints = get_type_hints(kind)
+    return {name: str if get_origin(hint) is Literal else hint for name, hint in hints.items()}
+
+
+_types_of: Callable[[type], Mapping[str, object]] = cache(_read_types)
+"""Evaluating the annotations takes milliseconds."""
 
 
 def _in_home(name: str, value: str) -> str:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import dataclasses
 import re
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, get_args
 
-from libevrpc.compat import DEFAULT_EDITION, EDITIONS
+from libevrpc.compat import DEFAULT_EDITION, Edition
+from libevrpc.config.choices import ClientCert, ClientTls, LogLevel, PortTls, Security
 from libevrpc.errors import ConfigError
 
 KIB = 1024
@@ -85,7 +86,7 @@ def size(default: int, about: str, at_least: int = KIB) -> Any:
 
 def security(about: str) -> Any:
     """Return the field that decides whether a port may be open without protection."""
-    return setting("loopback", about, choices=("loopback", "none"))
+    return setting("loopback", about, choices=get_args(Security))
 
 
 def decoded_bytes() -> Any:
@@ -97,10 +98,10 @@ def decoded_bytes() -> Any:
 def edition() -> Any:
     """Declare the setting `edition` of servers and clients."""
     about = (
-        "set of rules and defaults. A new program should give `0.4`. The variable"
+        "set of rules and defaults; a new program should give `0.4`. The variable"
         " LIBEVRPC_EDITION sets it for all servers and clients of a program"
     )
-    return setting(DEFAULT_EDITION, about, choices=EDITIONS)
+    return setting(DEFAULT_EDITION, about, choices=get_args(Edition))
 
 
 def stream_buffer() -> Any:
@@ -108,9 +109,8 @@ def stream_buffer() -> Any:
     return size(
         64 * MIB,
         "maximum amount of unread data in one raw stream, beyond which the stream is reset. Must"
-        " be at least the sender's window (max_buf_size in brpc). The window of any stream also"
-        " grows by at most this much, those of a connection together by twice this much, and those"
-        " of a server by four times this much",
+        " be at least the sender's window (max_buf_size in brpc). It also limits how far the"
+        " window of any stream grows",
         MIB,
     )
 
@@ -122,11 +122,9 @@ KEEP_FREED_BYTES = 64 * MIB
 def keep_freed() -> Any:
     """Declare `keep_freed_bytes`, which servers and clients have."""
     purpose = (
-        "how much freed memory glibc keeps for reuse at the end of each heap, once the process"
-        " has seen a message of 64 KiB or more. The largest value in a process applies. A value of"
-        " 1 MiB or less leaves the allocator unchanged. The default applies only under"
-        " `RpcServer.run`, in a server's child processes and in the `libevrpc` command. Any other"
-        " program must set a value"
+        "how much freed memory glibc keeps for reuse by long messages. The largest value in a"
+        " process applies, and 1 MiB or less leaves the allocator unchanged. The default applies"
+        " only under `RpcServer.run`, in a server's child processes and in the `libevrpc` command"
     )
     return setting(KEEP_FREED_BYTES, purpose, 0, 1024 * MIB)
 
@@ -146,7 +144,7 @@ def tls() -> Any:
         "whether connections must use TLS. `optional` accepts plaintext too. `auto` requires TLS"
         " once a TLS file is set or client certificates are requested"
     )
-    return setting("auto", about, choices=("auto", "off", "optional", "required"))
+    return setting("auto", about, choices=get_args(PortTls))
 
 
 def tls_cert_file() -> Any:
@@ -167,7 +165,7 @@ def tls_key_file() -> Any:
 def tls_client_cert() -> Any:
     """Declare whether clients need a certificate."""
     about = "whether clients need a certificate. `auto` requires one once `tls_ca_file` is set"
-    return setting("auto", about, choices=("auto", "required", "optional", "off"))
+    return setting("auto", about, choices=get_args(ClientCert))
 
 
 def registry_tls() -> Any:
@@ -177,14 +175,15 @@ def registry_tls() -> Any:
         " TLS if calls require it. `required` also turns TLS on for ZooKeeper, etcd, Consul and"
         " HTTP registries, whose targets may name other files, and refuses Lars, which has no TLS"
     )
-    return setting("auto", about, choices=("auto", "off", "required"))
+    return setting("auto", about, choices=get_args(ClientTls))
 
 
 def log_level() -> Any:
     """Return the field of the lowest log level."""
-    levels = ("debug", "info", "warning", "error")
     return setting(
-        "info", "lowest level of the messages that are logged to standard error", choices=levels
+        "info",
+        "lowest level of the messages that are logged to standard error",
+        choices=get_args(LogLevel),
     )
 
 
@@ -202,12 +201,12 @@ def require(holds: bool, text: str, *names: str) -> None:
         raise MisfitError(text, names)
 
 
-def probe_listen(program: str) -> Any:
+def probe_listen() -> Any:
     """Declare the setting `probe_listen` of a server or a center."""
     return setting(
         "",
         "address of a further port, which serves only /health/live and /health/ready in plain"
-        f" HTTP. It is open while the {program} starts and stops. If empty, there is no such port",
+        " HTTP. It is open while the program starts and stops. If empty, there is no such port",
     )
 
 

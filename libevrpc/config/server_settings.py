@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, get_args
 
+from libevrpc.compat import Edition
 from libevrpc.config import rules
 from libevrpc.config.base import Settings
+from libevrpc.config.choices import ClientCert, ClientTls, JsonNames, JsonUnknown, PortTls, Security
 from libevrpc.config.origins import canonical_origin
 from libevrpc.config.rules import BODY_BYTES_LEAST, KIB, MIB, require
 
 WORKERS_MAX = 4096
-
-JSON_NAMES = ("auto", "proto", "camel")
-"""Spellings of the field names of protobuf messages in JSON."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,17 +58,17 @@ class ServerSettings(Settings):
         " except `geerpc` and `mprpc-be`, which must be named. If empty, only PRPC is accepted."
         " After `install()`, a server of edition 0.4 accepts gRPC, and only the others named here",
     )
-    json_names: str = rules.setting(
+    json_names: JsonNames = rules.setting(
         "auto",
         "spelling of field names when a protobuf reply is sent as JSON. `proto` follows the"
         " .proto file, and `camel` is lowerCamelCase. `auto` uses `proto` for brpc's clients"
         " (ContentType.JSON, or brpc's User-Agent over HTTP) and `camel` for all others",
-        choices=JSON_NAMES,
+        choices=get_args(JsonNames),
     )
-    json_unknown: str = rules.setting(
+    json_unknown: JsonUnknown = rules.setting(
         "ignore",
         "what to do with a JSON field that the protobuf message does not have",
-        choices=("ignore", "refuse"),
+        choices=get_args(JsonUnknown),
     )
     client_timeout_s: float = rules.span(
         30.0,
@@ -141,9 +140,9 @@ class ServerSettings(Settings):
     )
     switch_interval_s: float = rules.span(
         0.0005,
-        "value that the server passes to `sys.setswitchinterval` when it starts, so that busy"
-        " handlers do not delay the event loops. The interval is left unchanged if this is 0 or"
-        " the program has set its own. The last server that stops restores it",
+        "value that the server passes to `sys.setswitchinterval` while it runs, so that busy"
+        " handlers do not delay the event loops. It is not applied if it is 0 or the program has"
+        " set its own",
         0.0,
     )
     registry: str = rules.setting("", "registries to register with, separated by spaces")
@@ -164,21 +163,21 @@ class ServerSettings(Settings):
         "", "folder for data that survives a restart. If empty, the user's state folder is used"
     )
     token_file: str = rules.token_file("sent to centers and required from callers")
-    tls: str = rules.tls()
+    tls: PortTls = rules.tls()
     tls_cert_file: str = rules.tls_cert_file()
     tls_key_file: str = rules.tls_key_file()
     tls_ca_file: str = rules.setting(
         "", "PEM file of the CAs that issue the certificates of clients and centers"
     )
-    tls_client_cert: str = rules.tls_client_cert()
-    registry_tls: str = rules.registry_tls()
+    tls_client_cert: ClientCert = rules.tls_client_cert()
+    registry_tls: ClientTls = rules.registry_tls()
     allow: tuple[str, ...] = rules.setting(
         (),
         "access rules, which name the identities that may call a method or service, as in"
         " `Stock.count=billing shop, Stock=*, *=admin`. Once there is a rule, every call that no"
         " rule allows is denied",
     )
-    security: str = rules.security(
+    security: Security = rules.security(
         "with `loopback`, the server needs a token or client certificates to listen on an address"
         " that other machines can reach. `none` turns this check off"
     )
@@ -207,14 +206,14 @@ class ServerSettings(Settings):
     process_timeout_s: float = rules.span(
         10.0,
         "with several processes, the time after which a frozen process is killed and replaced. A"
-        " process that computes without releasing the GIL gets six times as long. Must be at least"
-        " 3, or 0 for never",
+        " process that computes without releasing the GIL gets longer. Must be at least 3, or 0"
+        " for never",
         0.0,
     )
     report_timeout_s: float = rules.span(
         1.0,
-        "how long a center may take to answer a report before the server tries the next one."
-        " Connecting may take half of it. If you raise it, add as much to the centers' `expiry_s`",
+        "how long a center may take to answer a report before the server tries the next one. If"
+        " you raise it, add as much to the centers' `expiry_s`",
         0.1,
     )
     ping_interval_s: float = rules.span(
@@ -224,7 +223,7 @@ class ServerSettings(Settings):
         " `idle_timeout_s`, only connections with calls are pinged. 0 means no pings",
         0.0,
     )
-    probe_listen: str = rules.probe_listen("server")
+    probe_listen: str = rules.probe_listen()
     cors_origins: tuple[str, ...] = rules.setting(
         (),
         "origins whose web pages may call the server and read its replies, such as"
@@ -244,8 +243,8 @@ class ServerSettings(Settings):
     )
     asyncio_reads: bool = rules.setting(
         False,
-        "let the asyncio loop of async handlers read the connections while it is busy with calls,"
-        " which saves CPU time. A blocked asyncio loop then delays other calls by up to 20 ms."
+        "let the asyncio loop of async handlers read the connections while it is busy with"
+        " calls, which saves CPU time. A blocked asyncio loop then briefly delays other calls."
         " Edition 0.4 turns it on",
     )
     ready_needs_registry: bool = rules.setting(
@@ -255,7 +254,7 @@ class ServerSettings(Settings):
         " is a registry",
     )
     decoded_bytes_max: int = rules.decoded_bytes()
-    edition: str = rules.edition()
+    edition: Edition = rules.edition()
     stuck_s: float = rules.span(
         0.0,
         "time after which a process fails its probes, and a child process is replaced, if all its"

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from os import PathLike
-from typing import TypedDict
+from typing import Literal, TypedDict
 
 
 class ServerArguments(TypedDict, total=False):
@@ -12,9 +12,9 @@ class ServerArguments(TypedDict, total=False):
     """Maximum number of concurrent calls of each method: a number, `auto` for an adaptive limit, or 0 for no limit. Further calls fail with RESOURCE_EXHAUSTED (2004). Methods and services can have their own limits, as in `auto, Stock.count=8, Health=0`."""
     wires: str | Sequence[str] | None
     """Protocols to accept besides PRPC, on the same port. `all` means every installed protocol except `geerpc` and `mprpc-be`, which must be named. If empty, only PRPC is accepted. After `install()`, a server of edition 0.4 accepts gRPC, and only the others named here."""
-    json_names: str | None
+    json_names: Literal["auto", "proto", "camel"] | None
     """Spelling of field names when a protobuf reply is sent as JSON. `proto` follows the .proto file, and `camel` is lowerCamelCase. `auto` uses `proto` for brpc's clients (ContentType.JSON, or brpc's User-Agent over HTTP) and `camel` for all others."""
-    json_unknown: str | None
+    json_unknown: Literal["ignore", "refuse"] | None
     """What to do with a JSON field that the protobuf message does not have."""
     call_timeout_max_s: float | None
     """Maximum duration of a call, whatever deadline its caller sets. 0 means no limit."""
@@ -25,7 +25,7 @@ class ServerArguments(TypedDict, total=False):
     inflated_bytes_max: int | None
     """Maximum size of a body after decompression."""
     keep_freed_bytes: int | None
-    """How much freed memory glibc keeps for reuse at the end of each heap, once the process has seen a message of 64 KiB or more. The largest value in a process applies. A value of 1 MiB or less leaves the allocator unchanged. The default applies only under `RpcServer.run`, in a server's child processes and in the `libevrpc` command. Any other program must set a value."""
+    """How much freed memory glibc keeps for reuse by long messages. The largest value in a process applies, and 1 MiB or less leaves the allocator unchanged. The default applies only under `RpcServer.run`, in a server's child processes and in the `libevrpc` command."""
     calls_per_connection_max: int | None
     """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004)."""
     unsent_bytes_max: int | None
@@ -55,7 +55,7 @@ class ServerArguments(TypedDict, total=False):
     log_calls: bool | None
     """Log a line for each request and each reply (logger libevrpc.calls.server)."""
     switch_interval_s: float | None
-    """Value that the server passes to `sys.setswitchinterval` when it starts, so that busy handlers do not delay the event loops. The interval is left unchanged if this is 0 or the program has set its own. The last server that stops restores it."""
+    """Value that the server passes to `sys.setswitchinterval` while it runs, so that busy handlers do not delay the event loops. It is not applied if it is 0 or the program has set its own."""
     report_s: float | None
     """How often the server reports its load to the centers."""
     weight: float | None
@@ -68,7 +68,7 @@ class ServerArguments(TypedDict, total=False):
     """Folder for data that survives a restart. If empty, the user's state folder is used."""
     token_file: str | PathLike[str] | None
     """File with the cluster's token, which is sent to centers and required from callers."""
-    tls: str | None
+    tls: Literal["auto", "off", "optional", "required"] | bool | None
     """Whether connections must use TLS. `optional` accepts plaintext too. `auto` requires TLS once a TLS file is set or client certificates are requested."""
     tls_cert_file: str | PathLike[str] | None
     """PEM file with this program's certificate chain. It is reloaded when it changes."""
@@ -76,16 +76,16 @@ class ServerArguments(TypedDict, total=False):
     """File with the certificate's private key. If empty, the key is read from `tls_cert_file`."""
     tls_ca_file: str | PathLike[str] | None
     """PEM file of the CAs that issue the certificates of clients and centers."""
-    tls_client_cert: str | None
+    tls_client_cert: Literal["auto", "required", "optional", "off"] | None
     """Whether clients need a certificate. `auto` requires one once `tls_ca_file` is set."""
-    registry_tls: str | None
+    registry_tls: Literal["auto", "off", "required"] | None
     """Whether connections to the centers use TLS, with the same files as calls. `auto` uses TLS if calls require it. `required` also turns TLS on for ZooKeeper, etcd, Consul and HTTP registries, whose targets may name other files, and refuses Lars, which has no TLS."""
     allow: str | Sequence[str] | int | Mapping[str, object] | None
     """Access rules, which name the identities that may call a method or service, as in `Stock.count=billing shop, Stock=*, *=admin`. Once there is a rule, every call that no rule allows is denied."""
-    security: str | None
+    security: Literal["loopback", "none"] | None
     """With `loopback`, the server needs a token or client certificates to listen on an address that other machines can reach. `none` turns this check off."""
     stream_buffer_bytes_max: int | None
-    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc). The window of any stream also grows by at most this much, those of a connection together by twice this much, and those of a server by four times this much."""
+    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc). It also limits how far the window of any stream grows."""
     share_percent: float | None
     """Fixed percentage of its services' calls that the server receives, whatever the load. Calls with a key follow a weight derived from it. With 0, the weight decides."""
     adapt_weight: bool | None
@@ -97,13 +97,13 @@ class ServerArguments(TypedDict, total=False):
     reuse_port: bool | None
     """Let other programs of the same user listen on the same ports (SO_REUSEPORT)."""
     process_timeout_s: float | None
-    """With several processes, the time after which a frozen process is killed and replaced. A process that computes without releasing the GIL gets six times as long. Must be at least 3, or 0 for never."""
+    """With several processes, the time after which a frozen process is killed and replaced. A process that computes without releasing the GIL gets longer. Must be at least 3, or 0 for never."""
     report_timeout_s: float | None
-    """How long a center may take to answer a report before the server tries the next one. Connecting may take half of it. If you raise it, add as much to the centers' `expiry_s`."""
+    """How long a center may take to answer a report before the server tries the next one. If you raise it, add as much to the centers' `expiry_s`."""
     ping_interval_s: float | None
     """Time within which the server pings a quiet connection of PRPC, gRPC or server-sent events. Set it below the idle timeout of your proxy, so that quiet streams survive. With `idle_timeout_s`, only connections with calls are pinged. 0 means no pings."""
     probe_listen: str | None
-    """Address of a further port, which serves only /health/live and /health/ready in plain HTTP. It is open while the server starts and stops. If empty, there is no such port."""
+    """Address of a further port, which serves only /health/live and /health/ready in plain HTTP. It is open while the program starts and stops. If empty, there is no such port."""
     cors_origins: str | Sequence[str] | None
     """Origins whose web pages may call the server and read its replies, such as `https://app.example.com`."""
     ping_timeout_s: float | None
@@ -111,17 +111,32 @@ class ServerArguments(TypedDict, total=False):
     connection_age_grace_s: float | None
     """Time after `connection_age_max_s` at which a connection is closed, even with calls in flight. 0 means no limit."""
     asyncio_reads: bool | None
-    """Let the asyncio loop of async handlers read the connections while it is busy with calls, which saves CPU time. A blocked asyncio loop then delays other calls by up to 20 ms. Edition 0.4 turns it on."""
+    """Let the asyncio loop of async handlers read the connections while it is busy with calls, which saves CPU time. A blocked asyncio loop then briefly delays other calls. Edition 0.4 turns it on."""
     ready_needs_registry: bool | None
     """Fail readiness probes until each registry has confirmed the server's first registration. Later outages of a registry do not affect the probes. Edition 0.4 turns it on if there is a registry."""
     decoded_bytes_max: int | None
     """Maximum memory that the values of one received message of a typed service may take."""
-    edition: str | None
-    """Set of rules and defaults. A new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
+    edition: Literal["0.2", "0.3", "0.4"] | None
+    """Set of rules and defaults; a new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
     stuck_s: float | None
     """Time after which a process fails its probes, and a child process is replaced, if all its workers have outlived their deadlines or its asyncio loop is blocked. One stalled database can then take out every server. 0 means never."""
     process_memory_bytes_max: int | None
     """With several processes, the resident memory above which a process is replaced, without a failed call. 0 means no limit."""
+
+
+class AllServerArguments(ServerArguments, total=False):
+    advertise: str | None
+    """Address that the server registers for clients to connect to. If empty, it is taken from the first `listen` address."""
+    threads: int | None
+    """Number of event loop threads, which share the connections."""
+    workers: int | None
+    """Number of worker threads, which run the handlers."""
+    processes: int | None
+    """Number of server processes. If there are several, each also listens on and registers a port of its own: the first `listen` port plus 1, plus 2 and so on."""
+    client_timeout_s: float | None
+    """Time after which a silent client is disconnected. This applies only to clients that send heartbeats."""
+    registry: str | Sequence[str] | None
+    """Registries to register with, separated by spaces."""
 
 
 class ClientArguments(TypedDict, total=False):
@@ -132,7 +147,7 @@ class ClientArguments(TypedDict, total=False):
     pass_metadata: str | Sequence[str] | None
     """Metadata keys that calls made by a handler copy from the incoming call."""
     connect_timeout_s: float | None
-    """Timeout for connecting, shared by all addresses of a host name. A center may take twice as long to answer, up to half of `timeout_s`, and at least 2 s."""
+    """Timeout for connecting, shared by all addresses of a host name. It also sets how long a center may take to answer."""
     resolve_timeout_s: float | None
     """Timeout for resolving a host name."""
     retries_max: int | None
@@ -148,7 +163,7 @@ class ClientArguments(TypedDict, total=False):
     prefer_tags: str | Sequence[str] | None
     """Tags of the preferred servers, most important first, as in `zone=a, region=eu`. Other servers are called only while no preferred server is usable."""
     set_aside_min_s: float | None
-    """How long the client avoids a failing server at first. The time doubles if the server keeps failing."""
+    """How long the client avoids a failing server at first. The time grows if the server keeps failing."""
     set_aside_max_s: float | None
     """Maximum time for which the client avoids a failing server before trying it again."""
     pull_min_s: float | None
@@ -164,18 +179,18 @@ class ClientArguments(TypedDict, total=False):
     inflated_bytes_max: int | None
     """Maximum size of a body after decompression."""
     keep_freed_bytes: int | None
-    """How much freed memory glibc keeps for reuse at the end of each heap, once the process has seen a message of 64 KiB or more. The largest value in a process applies. A value of 1 MiB or less leaves the allocator unchanged. The default applies only under `RpcServer.run`, in a server's child processes and in the `libevrpc` command. Any other program must set a value."""
+    """How much freed memory glibc keeps for reuse by long messages. The largest value in a process applies, and 1 MiB or less leaves the allocator unchanged. The default applies only under `RpcServer.run`, in a server's child processes and in the `libevrpc` command."""
     calls_per_connection_max: int | None
     """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004). In edition 0.4, blocking and awaited calls wait instead."""
     unsent_bytes_max: int | None
     """Maximum size of the requests waiting to be sent on one connection. Further blocking and awaited calls wait. Futures and one-way calls fail with RESOURCE_EXHAUSTED (1011)."""
-    compress: str | None
+    compress: Literal["none", "gzip", "zlib", "snappy"] | None
     """Compression of requests. PRPC supports all choices, gRPC all but `snappy`, and other protocols only `none`."""
     checksum: bool | None
     """Send a CRC-32C with each request (PRPC only)."""
     log_calls: bool | None
     """Log a line for each request and each reply (logger libevrpc.calls.client)."""
-    codec: str | None
+    codec: Literal["gob", "json", "msgpack"] | None
     """Encoding of messages in the protocols of TinyRPC and gee-rpc."""
     handle_timeout_s: float | None
     """How long a TinyRPC or gee-rpc server may work on a call. The client sends this value when it connects. 0 means no limit."""
@@ -183,7 +198,7 @@ class ClientArguments(TypedDict, total=False):
     """Folder for data that survives a restart. If empty, the user's state folder is used."""
     token_file: str | PathLike[str] | None
     """File with the cluster's token, which is sent to every server and center that is called."""
-    tls: str | None
+    tls: Literal["auto", "off", "required"] | bool | None
     """Whether to use TLS. `auto` requires TLS once a TLS file or `tls_server_name` is set."""
     tls_ca_file: str | PathLike[str] | None
     """PEM file of the CAs that issue the servers' certificates. If empty, the system's CAs are trusted."""
@@ -193,11 +208,11 @@ class ClientArguments(TypedDict, total=False):
     """File with the certificate's private key. If empty, the key is read from `tls_cert_file`."""
     tls_server_name: str | None
     """Name expected in the servers' certificates. If empty, it is the host that the client connects to."""
-    registry_tls: str | None
+    registry_tls: Literal["auto", "off", "required"] | None
     """Whether connections to the centers use TLS, with the same files as calls. `auto` uses TLS if calls require it. `required` also turns TLS on for ZooKeeper, etcd, Consul and HTTP registries, whose targets may name other files, and refuses Lars, which has no TLS."""
     stream_buffer_bytes_max: int | None
-    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc). The window of any stream also grows by at most this much, those of a connection together by twice this much, and those of a server by four times this much."""
-    tls_dns_identity: str | None
+    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc). It also limits how far the window of any stream grows."""
+    tls_dns_identity: Literal["name", "address"] | None
     """What the certificates of a `dns://` target must contain. `name` is the name in the target. `address` is the address that DNS returned, which lets DNS choose the identity."""
     even_keys: bool | None
     """Spread the keys of calls evenly by weight where no center assigns them. It sends most keys to other servers, so all clients of a service need the same value."""
@@ -207,5 +222,166 @@ class ClientArguments(TypedDict, total=False):
     """Ask each listed server for its processes, and spread the calls over their own ports (PRPC only). Otherwise, the shared port of a server leads to one process."""
     decoded_bytes_max: int | None
     """Maximum memory that the values of one received message of a typed service may take."""
-    edition: str | None
-    """Set of rules and defaults. A new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
+    edition: Literal["0.2", "0.3", "0.4"] | None
+    """Set of rules and defaults; a new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
+
+
+class AllClientArguments(ClientArguments, total=False):
+    wire: Literal["prpc", "mprpc", "mprpc-be", "tinyrpc", "tinyrpc-http", "geerpc", "geerpc-http", "grpc"] | None
+    """Protocol in which the client calls its servers."""
+    timeout_s: float | None
+    """Default timeout of a unary call, including its retries."""
+
+
+class CenterArguments(TypedDict, total=False):
+    peer_bind: str | None
+    """Host to listen on for other centers. If empty, the host in the centers list is used."""
+    client_bind: str | None
+    """Host to listen on for servers and clients. If empty, the host in the centers list is used."""
+    data_dir: str | PathLike[str] | None
+    """Folder for durable state. If empty, the user's state folder is used."""
+    heartbeat_s: float | None
+    """How often the leader sends heartbeats to its followers."""
+    lease_s: float | None
+    """A leader that gets no answers from a quorum for this long stops claiming to lead. It must exceed the round trip between centers plus `heartbeat_s`."""
+    patience_s: float | None
+    """A follower that gets no heartbeat for this long starts an election, and a leader without answers steps down. After pauses, centers wait longer for a while."""
+    finalize_wait_s: float | None
+    """How long an election with a winner waits for a better candidate."""
+    vote_retry_max_s: float | None
+    """Maximum time before a vote is sent again."""
+    publish_batch_s: float | None
+    """How long the leader collects registrations to publish them in one cluster map."""
+    report_s: float | None
+    """How often the leader compares loads and adjusts weights. The center expects reports at this interval, which each server sets with its own `report_s`."""
+    expiry_s: float | None
+    """A server that does not report for this long is removed. It gets a few seconds more after centers were away."""
+    slow_start_s: float | None
+    """A new server's weight grows to its full value over this time."""
+    suspect_percent: float | None
+    """If more than this percentage of the servers fall silent at once, the center keeps them as suspects, because the fault may be its own. 100 turns this off."""
+    suspect_max_s: float | None
+    """Maximum time for which silent servers are kept as suspects."""
+    assignment: Literal["slots", "ring"] | None
+    """How virtual nodes are assigned to servers."""
+    key_file: str | PathLike[str] | None
+    """File with this center's secret key, needed if the centers list has public keys."""
+    token_file: str | PathLike[str] | None
+    """File with the cluster's token, which is required from servers and clients."""
+    tls: Literal["auto", "off", "optional", "required"] | bool | None
+    """Whether connections must use TLS. `optional` accepts plaintext too. `auto` requires TLS once a TLS file is set or client certificates are requested."""
+    tls_cert_file: str | PathLike[str] | None
+    """PEM file with this program's certificate chain. It is reloaded when it changes."""
+    tls_key_file: str | PathLike[str] | None
+    """File with the certificate's private key. If empty, the key is read from `tls_cert_file`."""
+    tls_ca_file: str | PathLike[str] | None
+    """PEM file of the CAs that issue the certificates of clients and centers."""
+    tls_client_cert: Literal["auto", "required", "optional", "off"] | None
+    """Whether clients need a certificate. `auto` requires one once `tls_ca_file` is set."""
+    list_generation: int | None
+    """Version of the centers list. Raise it by one with each change of the list."""
+    threads: int | None
+    """Number of event loop threads that serve clients."""
+    security: Literal["loopback", "none"] | None
+    """With `loopback`, centers on other machines need keys, and a token or client certificates. `none` turns this check off."""
+    log_level: Literal["debug", "info", "warning", "error"] | None
+    """Lowest level of the messages that are logged to standard error."""
+    clients_max: int | None
+    """Maximum number of clients that wait at this center for a change. Further clients poll instead. The same limit applies separately to xDS streams."""
+    xds: bool | None
+    """Serve xDS to gRPC clients, on the port for servers and clients."""
+    register: str | Sequence[str] | int | Mapping[str, object] | None
+    """Rules that name the identities that may register and withdraw the servers of a service, as in `Stock=stock, *=ops`. Once there is a rule, identities that no rule names are read-only."""
+    probe_listen: str | None
+    """Address of a further port, which serves only /health/live and /health/ready in plain HTTP. It is open while the program starts and stops. If empty, there is no such port."""
+
+
+class AgentArguments(TypedDict, total=False):
+    routes: str | Sequence[str] | None
+    """Address of each route service, separated by commas. The agent uses one at a time."""
+    reporter: str | Sequence[str] | None
+    """Address of each reporter, separated by commas. If empty, nothing is reported."""
+    ip_order: Literal["host", "network"] | None
+    """Byte order of IP addresses between the agent and its callers. Use `network` for clients that copy the number into an in_addr without htonl."""
+    caller: str | None
+    """This host's IPv4 address in reports. If empty, the local address of the connection to the reporter is used."""
+    probe_num: int | None
+    """Number of requests between two probes of overloaded hosts."""
+    init_succ_cnt: int | None
+    """Success count with which an idle host starts each window."""
+    init_err_cnt: int | None
+    """Error count with which an overloaded host starts."""
+    err_rate: float | None
+    """Error rate above which an idle host becomes overloaded."""
+    succ_rate: float | None
+    """Success rate above which an overloaded host becomes idle."""
+    contin_err_limit: int | None
+    """Number of consecutive errors that make a host overloaded."""
+    contin_succ_limit: int | None
+    """Number of consecutive successes that make a host idle."""
+    window_err_rate: float | None
+    """Error rate over a whole window, not counting `init_succ_cnt`, that makes a host overloaded."""
+    idle_timeout_s: float | None
+    """Length of the window in which an idle host's results are counted."""
+    overload_timeout_s: float | None
+    """An overloaded host is idle again after this time."""
+    update_timeout_s: float | None
+    """How often the agent requests a route that is in use, in addition to receiving pushed changes."""
+    route_wait_s: float | None
+    """How long the first requests for a module wait for its route."""
+    routes_timeout_s: float | None
+    """Time after which the agent switches from a silent route service to the next one."""
+    report_s: float | None
+    """How long results are collected for one report."""
+    modules_max: int | None
+    """Maximum number of modules. Requests for further modules get return code 2."""
+    security: Literal["loopback", "none"] | None
+    """With `loopback`, addresses that other machines can reach are refused, because Lars has no authentication. `none` turns this check off."""
+    report_counts: Literal["increments", "totals"] | None
+    """What a report contains. libevrpc's reporter needs `increments`, the calls since the last report. The original Lars reporter needs running `totals`."""
+
+
+class RoutesArguments(TypedDict, total=False):
+    database: str | PathLike[str] | None
+    """Path of an SQLite file, or `mysql://USER:PASSWORD@HOST:PORT/DATABASE`. If empty, lars.db in the user's state folder is used."""
+    registry: str | None
+    """Registries to read servers from, separated by spaces. A server joins a module with the tag `lars=MODID.CMDID`."""
+    token_file: str | PathLike[str] | None
+    """File with the cluster's token, which is sent to the registries."""
+    threads: int | None
+    """Number of event loop threads, which share the connections."""
+    poll_s: float | None
+    """How often to check the database for a new version, and the registries for new services."""
+    reload_s: float | None
+    """How often all routes are reloaded, even if the version has not changed."""
+    start_wait_s: float | None
+    """How long the service waits at startup for the database and the registries."""
+    subscriptions_max: int | None
+    """Maximum number of modules that one connection may request. A connection that requests more is closed."""
+    security: Literal["loopback", "none"] | None
+    """With `loopback`, addresses that other machines can reach are refused, because Lars has no authentication. `none` turns this check off."""
+
+
+class ReporterArguments(TypedDict, total=False):
+    database: str | PathLike[str] | None
+    """Path of an SQLite file, or `mysql://USER:PASSWORD@HOST:PORT/DATABASE`. If empty, lars.db in the user's state folder is used."""
+    writers: int | None
+    """Number of threads that write to the database."""
+    flush_s: float | None
+    """How often each writer thread writes to the database."""
+    queue_max: int | None
+    """Maximum number of rows (module, host, caller) waiting for one writer. Reports for further rows are dropped and counted."""
+    history_s: float | None
+    """How long the history of calls is kept."""
+    alert_window_s: float | None
+    """Length of the window whose reports are compared with the alert thresholds."""
+    alert_calls_min: int | None
+    """Minimum number of calls in a window for its error rate to count."""
+    alert_err_rate: float | None
+    """Error rate of a module above which an alert is logged. 1 turns this alert off."""
+    alert_overloaded: int | None
+    """Number of a module's overloaded hosts, at one agent, at which an alert is logged. 0 turns this alert off."""
+    alert_modules: str | Sequence[str] | None
+    """Alert thresholds for individual modules, each written `MODID.CMDID:ERR_RATE:OVERLOADED`, as in `1.1:0.05:2, 7.3:1:0`."""
+    security: Literal["loopback", "none"] | None
+    """With `loopback`, addresses that other machines can reach are refused, because Lars has no authentication. `none` turns this check off."""

@@ -80,15 +80,17 @@ _HOMES = (
 """The modules that define the public names. `install` comes first, so that it loads no other."""
 
 
-def __getattr__(name: str) -> Any:
-    """Import a public name at its first use. Any thread."""
-    if name == "aio":
-        return import_module(f"{__name__}.aio")
-    for home in _HOMES if name in __all__ else ():
-        if (value := getattr(import_module(f"{__name__}.{home}"), name, None)) is not None:
-            globals()[name] = value
-            return value
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if not TYPE_CHECKING:  # A type checker that saw this function would accept every name.
+
+    def __getattr__(name: str) -> Any:
+        """Import a public name at its first use. Any thread."""
+        if name == "aio":
+            return import_module(f"{__name__}.aio")
+        for home in _HOMES if name in __all__ else ():
+            if (value := getattr(import_module(f"{__name__}.{home}"), name, None)) is not None:
+                globals()[name] = value
+                return value
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -26,9 +26,11 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
-    """Import the servers that need the extra `sql` at their first use."""
-    module = {"Reporter": "reporter", "RouteService": "routes"}.get(name)
-    if module is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{module}"), name)
+if not TYPE_CHECKING:  # A type checker that saw this function would accept every name.
+
+    def __getattr__(name: str) -> Any:
+        """Import the servers that need the extra `sql` at their first use."""
+        module = {"Reporter": "reporter", "RouteService": "routes"}.get(name)
+        if module is None:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{module}"), name)

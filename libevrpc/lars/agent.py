@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Unpack
 
 from libevrpc.balancing.overload import HostQueues
 from libevrpc.clock import unix_s
@@ -27,6 +27,9 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import Module
+
+if TYPE_CHECKING:
+    from libevrpc.gen.arguments import AgentArguments
 
 WAITING_MAX = 64
 """Requests that wait for the first route of a module; further ones are answered at once."""
@@ -84,7 +87,11 @@ class Agent(Service):
     """
 
     def __init__(
-        self, listen: str | None = None, *, config: str | Path | None = None, **settings: Any
+        self,
+        listen: str | None = None,
+        *,
+        config: str | Path | None = None,
+        **settings: Unpack[AgentArguments],
     ) -> None:
         super().__init__()
         arguments = {"listen": listen, **settings}

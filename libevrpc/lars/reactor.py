@@ -19,6 +19,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from google.protobuf.message import DecodeError
 
 from libevrpc.balancing.backoff import Backoff, BackoffPolicy
+from libevrpc.config.choices import Security
 from libevrpc.errors import ConfigError, ProtocolError, UsageError
 from libevrpc.lars.service import JOIN_S, Counters, Service, check_security
 from libevrpc.net.addresses import Endpoint, format_address, parse_endpoint
@@ -290,7 +291,7 @@ class TcpServer(_Reactor[Connection]):
         on_open: Hook | None = None,
         on_close: Hook | None = None,
         connections_max: int = 20_000,
-        security: str = "loopback",
+        security: Security = "loopback",
         counters: Counters | None = None,
     ) -> None:
         super().__init__(threads, counters)
@@ -426,7 +427,7 @@ class UdpServer(_Reactor[Peer]):
         listen: str,
         *,
         ports: int = 1,
-        security: str = "loopback",
+        security: Security = "loopback",
         counters: Counters | None = None,
     ) -> None:
         super().__init__(ports, counters)

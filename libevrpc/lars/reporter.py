@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Unpack
 
 from libevrpc.clock import monotonic_s, unix_s
 from libevrpc.config.lars_settings import ReporterSettings
@@ -23,6 +23,9 @@ from libevrpc.lars.service import Service, start_thread
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import CallCounts
+
+if TYPE_CHECKING:
+    from libevrpc.gen.arguments import ReporterArguments
 
 log = get_logger(__name__)
 
@@ -95,7 +98,11 @@ class Reporter(Service):
     """
 
     def __init__(
-        self, listen: str | None = None, *, config: str | Path | None = None, **settings: Any
+        self,
+        listen: str | None = None,
+        *,
+        config: str | Path | None = None,
+        **settings: Unpack[ReporterArguments],
     ) -> None:
         super().__init__()
         arguments = {"listen": listen, **settings}

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Unpack
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.client_settings import ClientSettings
@@ -27,6 +27,9 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import Module, Route
 from libevrpc.registry.targets import parse_targets
+
+if TYPE_CHECKING:
+    from libevrpc.gen.arguments import RoutesArguments
 
 log = get_logger(__name__)
 
@@ -62,7 +65,11 @@ class RouteService(Service):
     """
 
     def __init__(
-        self, listen: str | None = None, *, config: str | Path | None = None, **settings: Any
+        self,
+        listen: str | None = None,
+        *,
+        config: str | Path | None = None,
+        **settings: Unpack[RoutesArguments],
     ) -> None:
         super().__init__()
         arguments = {"listen": listen, **settings}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
+from os import PathLike
 from typing import TYPE_CHECKING, Self, Unpack
 
 from google.protobuf.descriptor import ServiceDescriptor
@@ -84,7 +84,7 @@ class RpcServer:
         registry: str | Sequence[str] | None = None,
         advertise: str | None = None,
         processes: int | None = None,
-        config: str | Path | None = None,
+        config: str | PathLike[str] | None = None,
         interceptors: Iterable[Interceptor] = (),
         ssl_context: ssl.SSLContext | None = None,
         ready_check: ReadyCheck | None = None,

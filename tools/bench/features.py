@@ -22,7 +22,7 @@ from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, cast
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
 
@@ -287,7 +287,7 @@ def outliers() -> None:
         with ExitStack() as stack:
             addresses = [stack.enter_context(child("libevrpc"))[1] for _ in range(5)]
             client = stack.enter_context(
-                RpcClient(f"list://{','.join(addresses)}", balancer=balancer)
+                RpcClient(f"list://{','.join(addresses)}", balancer=cast(Any, balancer))
             )
             print(f"{balancer}, {code}: share of the slow and of the failing server, in %")
             for title, seconds, faults in (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import zmq
@@ -70,7 +70,7 @@ class Caller:
 
             self._echo = echo
         else:
-            self._client = libevrpc.RpcClient(address, wire=self._peer)
+            self._client = libevrpc.RpcClient(address, wire=cast(Any, self._peer))
             proxy = self._client.proxy(Arrays, timeout_s=TIMEOUT_S, borrow_arrays=self._borrows)
             self._echo = proxy.echo
         self._echo(self._array[:1])

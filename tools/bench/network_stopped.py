@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from network_child import announce, obey, play
 
@@ -88,7 +88,7 @@ class Caller:
         """Connect, and make a first call."""
 
         async def connect() -> None:
-            self._client = aio.RpcClient(address, wire=self._wire)
+            self._client = aio.RpcClient(address, wire=cast(Any, self._wire))
             self._streams = self._client.proxy(Stopped)
             self._short = self._client.proxy(Stopped, timeout_s=SHORT_TIMEOUT_S).short
             await self._short()

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from libevrpc.config.settings import KINDS, rules_of
+from libevrpc.config.base import rules_of
+from libevrpc.config.kinds import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 SHIPPED = ("libevrpc", "center")

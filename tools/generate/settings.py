@@ -8,34 +8,48 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import json
+import os
 import re
 import sys
 import textwrap
 import tomllib
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Collection, Iterator
+from functools import cache
 from pathlib import Path
 
 from libevrpc import compat
+from libevrpc.config.base import rules_of
+from libevrpc.config.kinds import KINDS
 from libevrpc.config.loading import RULES_BY_METHOD
 from libevrpc.config.rules import CENTER_SPAN_MAX_S, FRAME_BYTES_MAX, KIB, MIB, SPAN_MAX_S, Rule
-from libevrpc.config.settings import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIG = ROOT / "config"
 PAGE = ROOT / "docs/reference/configuration.md"
 TOPICS = ROOT / "tools/generate/setting_topics.toml"
+TOPIC_TABLES = tomllib.loads(TOPICS.read_text())
 TABLE = re.compile(r"(<!-- settings of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A part of the page that is generated."""
-EDITIONS_PAGE = ROOT / "docs/reference/editions.md"
+EDITIONS_PAGES = (ROOT / "docs/reference/editions.md", ROOT / "UPGRADE-OLDER.md")
+"""Each of these gets the tables for which it has markers."""
 RULES = re.compile(r"(<!-- rules of ([0-9.]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+LINK = re.compile(r"(?<=\]\()[^)#]+")
+"""The file that a link in Markdown leads to."""
 UNITS = {"_s": "seconds", "_bytes": "bytes", "_bytes_max": "bytes", "_percent": "percent"}
 SPANS = {SPAN_MAX_S: "a week", CENTER_SPAN_MAX_S: "an hour"}
+USUAL_MAXIMA = (*SPANS, FRAME_BYTES_MAX, 1_000_000)
+"""The page states these limits once, and shows only the ranges that end elsewhere."""
+TABLE_HEAD = ("| Setting | Description |", "| --- | --- |")
 WIDTH = 98
 NAMED = {
-    "server": "listen threads workers client_timeout_s registry advertise processes",
-    "client": "target wire balancer timeout_s",
+    "server": "threads workers client_timeout_s registry advertise processes",
+    "client": "wire timeout_s",
 }
-"""Settings that have a parameter of their own."""
+"""Settings that are parameters of `RpcServer` or `RpcClient`, and keywords of other functions."""
+WRITTEN_OUT = ("listen", "target", "balancer")
+"""Settings whose parameters are written by hand in every function that takes them."""
 
 
 def unit_of(name: str) -> str:
@@ -87,7 +101,7 @@ def description_of(rule: Rule) -> str:
 
 def topics_of(section: str) -> dict[str, list[dataclasses.Field[object]]]:
     """Return the settings of a section by topic; exit unless each has exactly one topic."""
-    topics = tomllib.loads(TOPICS.read_text())[section]
+    topics = TOPIC_TABLES[section]
     fields = {each.name: each for each in dataclasses.fields(KINDS[section])}
     listed = [name for names in topics.values() for name in names]
     wrong = [name for name in fields if listed.count(name) != 1]
@@ -126,21 +140,54 @@ def lines_of(section: str) -> Iterator[str]:
             yield from entry_of(setting)
 
 
-def row_of(setting: dataclasses.Field[object]) -> str:
-    """Return the row of one setting on the page, in two columns to fit a narrow window."""
-    rule = setting.metadata["rule"]
+def default_text(section: str, setting: dataclasses.Field[object]) -> str:
+    """Return the default of a setting for the page, with that of an edition if it differs."""
     default = value_text(setting.name, setting.default)
     shown = f"`{default}`" if default else "empty"
-    facts = f"Default: {shown}. {values_text(setting.name, rule)}".rstrip()
-    return f"| `{setting.name}` | {description_of(rule)}<br>{facts} |"
+    if switch := compat.SWITCHES.get(section, {}).get(setting.name):
+        return f"`true` in edition {switch.value.edition}, otherwise {shown}"
+    return shown
+
+
+def row_of(section: str, setting: dataclasses.Field[object]) -> str:
+    """Return the row of one setting on the page, in two columns to fit a narrow window."""
+    rule = setting.metadata["rule"]
+    is_usual = rule.at_most in USUAL_MAXIMA or setting.name.endswith(("_percent", "_rate"))
+    values = "" if is_usual else values_text(setting.name, rule)
+    facts = f"Default: {default_text(section, setting)}. {values}".rstrip()
+    name = f"`{setting.name}`"
+    description = description_of(rule)
+    if link := TOPIC_TABLES["explained"].get(setting.name):
+        name = f"[{name}]({link})"
+        first, *others = re.split(r"(?<=\.) ", description)
+        description = " ".join([first, *(each for each in others if each.startswith("0 "))])
+    return f"| {name} | {description}<br>{facts} |"
+
+
+@cache
+def shared_rows() -> list[str]:
+    """Return the rows that are the same in several sections."""
+    rows = Counter(
+        row_of(section, setting)
+        for section in KINDS
+        for settings in topics_of(section).values()
+        for setting in settings
+    )
+    return [row for row, count in rows.items() if count > 1]
 
 
 def tables_of(section: str) -> str:
-    """Return a heading and a table for each topic of a section."""
+    """Return a heading and a table for each topic of a section, or the table of shared settings."""
+    if section == "shared":
+        return "\n".join(["", *TABLE_HEAD, *shared_rows()]) + "\n\n"
     lines = []
     for topic, settings in topics_of(section).items():
-        lines += ["", f"### {topic}", "", "| Setting | Description |", "| --- | --- |"]
-        lines += map(row_of, settings)
+        rows = {each.name: row_of(section, each) for each in settings}
+        lines += ["", f"### {topic}", "", *TABLE_HEAD]
+        lines += [row for row in rows.values() if row not in shared_rows()]
+        if shared := [f"`{name}`" for name, row in rows.items() if row in shared_rows()]:
+            sentence = f"[Shared settings](#shared-settings): {', '.join(shared)}."
+            lines += ["", *textwrap.wrap(sentence, 120)]
     return "\n".join(lines) + "\n\n"
 
 
@@ -159,25 +206,60 @@ def rules_table(version: str) -> str:
     return "\n".join(lines) + "\n\n"
 
 
+def with_rules(page: Path) -> str:
+    """Return the text of a page with its tables of rules, whose links start at that page."""
+
+    def from_page(link: re.Match[str]) -> str:
+        return Path(os.path.relpath(PAGE.parent / link[0], page.parent)).as_posix()
+
+    def filled(part: re.Match[str]) -> str:
+        return part[1] + LINK.sub(from_page, rules_table(part[2])) + part[3]
+
+    return RULES.sub(filled, page.read_text())
+
+
+def argument_type(section: str, setting: dataclasses.Field[object]) -> str:
+    """Return the type of all that `libevrpc.config.loading` accepts as a setting's argument."""
+    name = setting.name
+    kinds = [str(setting.type)]
+    if choices := setting.metadata["rule"].choices:
+        kinds = [f"Literal[{', '.join(map(json.dumps, choices))}]"]
+    elif setting.type == "tuple[str, ...]" or (section, name) == ("server", "registry"):
+        kinds = ["str", "Sequence[str]"]
+    if name.endswith(("_file", "_dir")) or name == "database":
+        kinds.append("PathLike[str]")
+    if name in RULES_BY_METHOD:
+        kinds += ["int", "Mapping[str, object]"]
+    if name == "tls":
+        kinds.append("bool")
+    return " | ".join([*kinds, "None"])
+
+
+def typed_dict(name: str, base: str, section: str, names: Collection[str]) -> Iterator[str]:
+    """Yield the lines of a class that has these settings of a section as keywords."""
+    yield from ("", "", f"class {name}({base}, total=False):")
+    for each in dataclasses.fields(KINDS[section]):
+        if each.name in names:
+            yield f"    {each.name}: {argument_type(section, each)}"
+            yield f'    """{description_of(each.metadata["rule"])}"""'
+
+
 def arguments_module() -> str:
-    """Return the settings of server and client as the types of keyword arguments."""
+    """Return the settings of each section as the types of keyword arguments."""
     lines = [
         '"""Written by tools/generate/settings.py: the settings as typed keyword arguments."""',
         "",
+        "from collections.abc import Mapping, Sequence",
+        "from os import PathLike",
+        "from typing import Literal, TypedDict",
     ]
-    lines += ["from collections.abc import Mapping, Sequence", "from os import PathLike"]
-    lines += ["from typing import TypedDict"]
-    for section, named in NAMED.items():
-        lines += ["", "", f"class {section.title()}Arguments(TypedDict, total=False):"]
-        for each in dataclasses.fields(KINDS[section]):
-            kind = str(each.type).replace("tuple[str, ...]", "str | Sequence[str]")
-            kind += " | PathLike[str]" * each.name.endswith(("_file", "_dir"))
-            kind += " | int | Mapping[str, object]" * (each.name in RULES_BY_METHOD)
-            if each.name not in named.split():
-                lines += [
-                    f"    {each.name}: {kind} | None",
-                    f'    """{description_of(each.metadata["rule"])}"""',
-                ]
+    for section, kind in KINDS.items():
+        name = f"{section.title()}Arguments"
+        named = NAMED.get(section, "").split()
+        others = rules_of(kind).keys() - {*named, *WRITTEN_OUT}
+        lines += typed_dict(name, "TypedDict", section, others)
+        if named:
+            lines += typed_dict(f"All{name}", name, section, named)
     return "\n".join(lines) + "\n"
 
 
@@ -187,8 +269,8 @@ def wanted_files() -> Iterator[tuple[Path, str]]:
         yield CONFIG / f"{section}.ini", "\n".join(lines_of(section)) + "\n"
     yield ROOT / "libevrpc/gen/arguments.py", arguments_module()
     yield PAGE, TABLE.sub(lambda part: part[1] + tables_of(part[2]) + part[3], PAGE.read_text())
-    editions = EDITIONS_PAGE.read_text()
-    yield EDITIONS_PAGE, RULES.sub(lambda part: part[1] + rules_table(part[2]) + part[3], editions)
+    for page in EDITIONS_PAGES:
+        yield page, with_rules(page)
 
 
 def main() -> int:

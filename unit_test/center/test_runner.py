@@ -31,7 +31,9 @@ from center.startup import load_center
 from center.store import Store
 from libevrpc import ConfigError, RpcClient, RpcError, StatusCode
 from libevrpc.clock import boottime_s
-from libevrpc.config.settings import VOTE_RETRY_MIN_S, CenterSettings, rules_of
+from libevrpc.config.base import rules_of
+from libevrpc.config.center_settings import VOTE_RETRY_MIN_S
+from libevrpc.config.settings import CenterSettings
 from libevrpc.gen import center_pb2
 from unit_test.interop.clusters import wait_until
 from unit_test.support.net import dead_address, free_ports

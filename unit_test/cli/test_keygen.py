@@ -27,8 +27,8 @@ from libevrpc.cli.keys import certificates, curve
 from libevrpc.cli.keys.cluster import open_cluster
 from libevrpc.cli.main import main
 from libevrpc.clock import unix_s
+from libevrpc.config.kinds import KINDS
 from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import KINDS
 from libevrpc.system import system
 
 DAY_S = 86400

@@ -11,16 +11,11 @@ import pytest
 
 from libevrpc.balancing.balancers import BALANCERS
 from libevrpc.config import loading
+from libevrpc.config.base import rules_of
+from libevrpc.config.kinds import KINDS
 from libevrpc.config.loading import load_settings, parse_value
 from libevrpc.config.rules import BODY_BYTES_LEAST
-from libevrpc.config.settings import (
-    BALANCER_NAMES,
-    KINDS,
-    CenterSettings,
-    ClientSettings,
-    ServerSettings,
-    rules_of,
-)
+from libevrpc.config.settings import CenterSettings, ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 from tools.generate.settings import CONFIG, lines_of, unit_of
@@ -268,7 +263,7 @@ def test_config_file_holds_every_setting_with_its_default(section: str, tmp_path
 
 
 def test_the_names_of_balancers_are_those_there_are() -> None:
-    assert tuple(BALANCERS) == BALANCER_NAMES
+    assert tuple(BALANCERS) == rules_of(ClientSettings)["balancer"].choices
 
 
 @pytest.mark.parametrize("section", SECTIONS)

@@ -25,7 +25,7 @@ from libevrpc.net.asyncio_bridge import Waiter
 from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 
 if TYPE_CHECKING:
-    from libevrpc.grpc.calling.client import ChannelArguments
+    from libevrpc.client.arguments import ChannelArguments
 
 
 def channel(

@@ -22,7 +22,7 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 
 if TYPE_CHECKING:
-    from libevrpc.grpc.calling.client import ChannelArguments
+    from libevrpc.client.arguments import ChannelArguments
 
 log = get_logger(__name__)
 

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import grpc
 from google.protobuf import descriptor_pool
@@ -45,20 +45,7 @@ from libevrpc.registry.base import Resolver
 from libevrpc.registry.targets import parse_target
 
 if TYPE_CHECKING:
-    import ssl
-    from pathlib import Path
-
-    from libevrpc.balancing.balancers import Balancer
-    from libevrpc.gen.arguments import ClientArguments
-
-    class ChannelArguments(ClientArguments, total=False):
-        """The keyword arguments of `RpcClient`, without its interceptors."""
-
-        wire: str | None
-        balancer: str | type[Balancer] | None
-        timeout_s: float | None
-        config: str | Path | None
-        ssl_context: ssl.SSLContext | None
+    pass
 
 
 log = logging.getLogger(__name__)
@@ -77,7 +64,9 @@ _reported_variables: set[str] = set()
 class ChannelSettings(ClientSettings):
     """The settings of a client, with the defaults that grpcio's programs rely on."""
 
-    wire: str = rules.setting("grpc", "protocol of the servers", choices=("grpc", "prpc"))
+    wire: Literal["grpc", "prpc"] = rules.setting(
+        "grpc", "protocol of the servers", choices=("grpc", "prpc")
+    )
     timeout_s: float = rules.setting(NO_DEADLINE_S, "no deadline", 0.001, NO_DEADLINE_S)
     stream_timeout_s: float = rules.setting(NO_DEADLINE_S, "no deadline", 0.001, NO_DEADLINE_S)
     pass_deadline: bool = rules.setting(False, "a handler's calls have deadlines of their own")

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from concurrent.futures import Executor
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 import grpc
 
@@ -14,6 +14,9 @@ from libevrpc.grpc.installation import warn_of_skipped_agents
 from libevrpc.grpc.options import Options
 from libevrpc.grpc.serving.host import Host, ServerBase
 from libevrpc.net.asyncio_bridge import running_loop
+
+if TYPE_CHECKING:
+    from libevrpc.server.arguments import ServerKeywords
 
 
 class Server(ServerBase, grpc.aio.Server):
@@ -62,7 +65,7 @@ def server(
     options: Options | None = None,
     maximum_concurrent_rpcs: int | None = None,
     compression: grpc.Compression | None = None,
-    **settings: Any,
+    **settings: Unpack[ServerKeywords],
 ) -> Server:
     """Return a server with the interface of `grpc.aio.Server`; see `libevrpc.grpc.server`.
 

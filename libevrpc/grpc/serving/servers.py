@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 from concurrent.futures import Executor
-from typing import Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 import grpc
 
@@ -13,6 +13,9 @@ from libevrpc.errors import UsageError
 from libevrpc.grpc.installation import warn_of_skipped_agents
 from libevrpc.grpc.options import Options
 from libevrpc.grpc.serving.host import Host, ServerBase
+
+if TYPE_CHECKING:
+    from libevrpc.server.arguments import ServerKeywords
 
 
 class Server(ServerBase, grpc.Server):
@@ -49,7 +52,7 @@ def server(
     maximum_concurrent_rpcs: int | None = None,
     compression: grpc.Compression | None = None,
     xds: bool = False,
-    **settings: Any,
+    **settings: Unpack[ServerKeywords],
 ) -> Server:
     """Return a server with the interface of `grpc.Server`.
 

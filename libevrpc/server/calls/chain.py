@@ -10,7 +10,7 @@ import inspect
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
 from functools import partial
 from types import CoroutineType
-from typing import Any
+from typing import Any, cast
 
 from libevrpc.call.interception import Call, Chain, Interceptor
 from libevrpc.call.stream import ServerStream
@@ -124,8 +124,7 @@ def _cause(call: ServerCall, seen: Call, exc: BaseException) -> BaseException:
     """Return the error that is sent for a declared exception, or for an abort of grpcio's."""
     hides_abort = seen.controller._aborted_ and not isinstance(exc, RpcError)
     if hides_abort:
-        failure: RpcError = seen.controller.failure
-        return failure
+        return cast(RpcError, seen.controller.failure)
     return call.entry.sent_for(exc)
 
 

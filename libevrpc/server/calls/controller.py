@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextvars import copy_context
+from enum import Enum
 from functools import partial
 from typing import Any, NoReturn, Protocol
 
@@ -69,13 +70,13 @@ class GrpcioContext:
 
     # -- the status ---------------------------------------------------------------------
 
-    def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
+    def abort(self, code: int | Enum, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
         """Raise the `RpcError` that fails the call, even if the handler catches it."""
         self._code = code
         self._details = details
         self._aborted_ = True
         self._code_is_set_ = True
-        error = RpcError(code, details)
+        error = RpcError(self._code, details)
         self._fail(error)  # first: the metadata may be invalid
         error.details = fields_of(trailing_metadata)
         raise error
@@ -90,10 +91,10 @@ class GrpcioContext:
         """Abort with a `grpc.Status`."""
         self.abort(status.code, status.details, status.trailing_metadata or ())
 
-    def set_code(self, code: Any) -> None:
+    def set_code(self, code: int | Enum) -> None:
         """Fail the call with `code` unless that is OK, even if the handler raises afterwards."""
-        error = RpcError(code, self._details)
         self._code = code
+        error = RpcError(self._code, self._details)
         self._code_is_set_ = True
         if error.code is not StatusCode.OK:
             self._fail(error)
@@ -413,7 +414,7 @@ class ServerController(GrpcioContext):
             raise UsageError("set_failed with OK: pass the code that says what went wrong")
         self._fail(failure)
 
-    def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
+    def abort(self, code: int | Enum, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
         """Fail the call by raising `RpcError`. The call fails even if the handler catches it.
 
         A deferred call fails immediately, since its handler may already have returned.

@@ -12,8 +12,9 @@ import pytest
 import yaml
 
 from center.centers_list import parse_centers_list
+from libevrpc.config.base import rules_of
 from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import CenterSettings, rules_of
+from libevrpc.config.settings import CenterSettings
 from unit_test.faults.kubernetes.control_plane import DEPLOY, require_programs, shell
 from unit_test.support.services import require
 
