@@ -156,7 +156,8 @@ def test_c_names_no_private_attribute():
     for path in sources:
         code = re.sub(r"/\*.*?\*/", "", path.read_text(), flags=re.DOTALL)
         # Reserved names of C begin with two underscores, or with one and a capital.
-        assert set(re.findall(r"(?<!##)\b_[a-z]\w*", code)) <= {"_native"}, path.name
+        # A member `_name_` is internal to the package, and not private to its module.
+        assert set(re.findall(r"(?<!##)\b_[a-z]\w*\b(?<!_)", code)) <= {"_native"}, path.name
 
 
 # -- frames ---------------------------------------------------------------------------------
