@@ -29,9 +29,9 @@ from __future__ import annotations
 import itertools
 import random
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
 
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.channel.pending import ClientCall
@@ -41,6 +41,10 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.server.server import RpcServer
+
+if TYPE_CHECKING:
+    from libevrpc.config.choices import BalancerName
+    from libevrpc.server.arguments import ProviderKeywords
 
 __all__ = [
     "Client",
@@ -64,7 +68,7 @@ RandomSelect: Final = 0
 """The mode in which `XClient` picks a random server for each call."""
 RoundRobinSelect: Final = 1
 """The mode in which `XClient` calls its servers in turn."""
-_BALANCERS = {RandomSelect: "random", RoundRobinSelect: "round_robin"}
+_BALANCERS: dict[int, BalancerName] = {RandomSelect: "random", RoundRobinSelect: "round_robin"}
 
 _SHUT_DOWN = "connection is shut down"
 _FOREVER_S = 86400.0
@@ -84,10 +88,12 @@ class Option:
         Dialect: `tinyrpc`, whose servers answer the handshake, or `geerpc`, whose servers do not.
     """
 
-    CodecType: str = "application/gob"
+    CodecType: Literal["application/gob", "application/json", "application/msgpack"] = (
+        "application/gob"
+    )
     ConnectTimeout: float = 10.0
     HandleTimeout: float = 0.0
-    Dialect: str = "tinyrpc"
+    Dialect: Literal["tinyrpc", "geerpc"] = "tinyrpc"
 
     def settings(self) -> dict[str, Any]:
         """Return the option as settings of an `RpcClient`.
@@ -210,7 +216,7 @@ class Client(_BaseClient):
             RpcError: it cannot be reached.
         """
         client = self._open()
-        router, _ = client.route("", waits=True)
+        router, _ = client._route_("", waits=True)
         endpoint = client.endpoints()[0]
         _, channel = router.pick_only(endpoint, monotonic_s())
         connection = channel.connection()
@@ -268,7 +274,7 @@ class MultiServersDiscovery(Discovery):
         with self._lock:
             self._servers = listed
             for client in self._clients:
-                client.set_servers(endpoints)
+                client._set_servers_(endpoints)
 
     def Get(self, mode: int) -> str:
         """Return one server's address.
@@ -290,14 +296,14 @@ class MultiServersDiscovery(Discovery):
         """Return all addresses."""
         return list(self._servers)
 
-    def add_client(self, client: XClient) -> None:
-        """Pass the list to `client`, now and after each update. Not for users."""
+    def _add_client_(self, client: XClient) -> None:
+        """Pass the list to `client`, now and after each update."""
         with self._lock:
             self._clients.append(client)
-            client.set_servers(tuple(map(parse_endpoint, self._servers)))
+            client._set_servers_(tuple(map(parse_endpoint, self._servers)))
 
-    def remove_client(self, client: XClient) -> None:
-        """Pass no more updates to `client`. Not for users."""
+    def _remove_client_(self, client: XClient) -> None:
+        """Pass no more updates to `client`."""
         with self._lock:
             if client in self._clients:
                 self._clients.remove(client)
@@ -313,6 +319,7 @@ class TinyRegistryDiscovery(Discovery):
     """
 
     dialect = "tinyrpc"
+    """The protocol of the registry: `tinyrpc` or `geerpc`."""
 
     def __init__(self, url: str, timeout: float = 10.0) -> None:
         super().__init__(f"{url}?dialect={self.dialect}&every={timeout:g}")
@@ -356,7 +363,7 @@ class XClient(_BaseClient):
         settings = (option or Option()).settings()
         super().__init__(RpcClient(discovery.target, balancer=balancer, **settings))
         if self._listed is not None:
-            self._listed.add_client(self)
+            self._listed._add_client_(self)
 
     def Call(
         self, method: str, args: Any, reply: Any = None, *, timeout_s: float | None = None
@@ -393,12 +400,12 @@ class XClient(_BaseClient):
         """Close the connections; calls in flight fail. Repeated calls are harmless."""
         super().Close()
         if self._listed is not None:
-            self._listed.remove_client(self)
+            self._listed._remove_client_(self)
 
-    def set_servers(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Replace the servers to call. Called by the discovery. Not for users."""
+    def _set_servers_(self, endpoints: tuple[Endpoint, ...]) -> None:
+        """Replace the servers to call. Called by the discovery."""
         try:
-            router, _ = self._client.route("")
+            router, _ = self._client._route_("")
         except UsageError:
             if self._closed:  # `Close` is about to remove it from the discovery
                 return
@@ -449,7 +456,7 @@ class Server:
             self._server.add_object(receiver, name=name, methods=methods)
         self._objects[name] = receiver, methods
 
-    def Listen(self, network: str, addr: str, **settings: Any) -> str:
+    def Listen(self, network: str, addr: str, **settings: Unpack[ProviderKeywords]) -> str:
         """Serve in the background, and return the address in the form that `XDial` takes.
 
         Args:
@@ -468,7 +475,7 @@ class Server:
             raise
         return _go_address(parse_endpoint(server.address))
 
-    def Accept(self, network: str, addr: str, **settings: Any) -> None:
+    def Accept(self, network: str, addr: str, **settings: Unpack[ProviderKeywords]) -> None:
         """Serve like `Listen`, but block until SIGTERM or SIGINT. Call it on the main thread."""
         self._make(network, addr, settings).run()
 
@@ -477,7 +484,7 @@ class Server:
         if self._server is not None:
             self._server.stop()
 
-    def _make(self, network: str, addr: str, settings: dict[str, Any]) -> RpcServer:
+    def _make(self, network: str, addr: str, settings: Mapping[str, Any]) -> RpcServer:
         if self._server is not None:
             raise UsageError("this server listens already")
         if network not in ("tcp", "unix"):

@@ -11,16 +11,11 @@ import pytest
 
 from libevrpc.balancing.balancers import BALANCERS
 from libevrpc.config import loading
+from libevrpc.config.base import rules_of
+from libevrpc.config.kinds import KINDS
 from libevrpc.config.loading import load_settings, parse_value
 from libevrpc.config.rules import BODY_BYTES_LEAST
-from libevrpc.config.settings import (
-    BALANCER_NAMES,
-    KINDS,
-    CenterSettings,
-    ClientSettings,
-    ServerSettings,
-    rules_of,
-)
+from libevrpc.config.settings import CenterSettings, ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 from tools.generate.settings import CONFIG, lines_of, unit_of
@@ -260,15 +255,15 @@ def test_config_file_holds_every_setting_with_its_default(section: str, tmp_path
     text = (CONFIG / f"{section}.ini").read_text()
     assert text == "\n".join(lines_of(section)) + "\n", "run: python tools/generate/settings.py"
     shipped = load_settings(KINDS[section], config=CONFIG / f"{section}.ini", environ={})
-    assert not shipped.given_names(), "a value that is given would win over that of an edition"
+    assert not shipped._given_names_(), "a value that is given would win over that of an edition"
     (tmp_path / "all.ini").write_text(re.sub(r"^#(?=\w)", "", text, flags=re.MULTILINE))
     uncommented = load_settings(KINDS[section], config=tmp_path / "all.ini", environ={})
     assert uncommented == KINDS[section]()
-    assert uncommented.given_names() == rules_of(KINDS[section]).keys()
+    assert uncommented._given_names_() == rules_of(KINDS[section]).keys()
 
 
 def test_the_names_of_balancers_are_those_there_are() -> None:
-    assert tuple(BALANCERS) == BALANCER_NAMES
+    assert tuple(BALANCERS) == rules_of(ClientSettings)["balancer"].choices
 
 
 @pytest.mark.parametrize("section", SECTIONS)

@@ -22,7 +22,7 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 
 if TYPE_CHECKING:
-    from libevrpc.grpc.calling.client import ChannelArguments
+    from libevrpc.client.arguments import ChannelArguments
 
 log = get_logger(__name__)
 
@@ -236,7 +236,7 @@ class _UnaryUnary(_MultiCallable):
     def _ended(
         self, state: CallState, headers: dict[str, str], response: Any, error: RpcError | None
     ) -> Call:
-        state.headers.settle(headers, None)
+        state.headers._settle_(headers, None)
         state.end(response, error)
         kind = FutureCall if error is None else BlockingCall
         return kind(state, self._method.client.call_callbacks)
