@@ -21,6 +21,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Protocol
 
+from libevrpc.aliases import also_named
 from libevrpc.observe.failures import escape_traceback
 from libevrpc.system import system
 
@@ -125,6 +126,7 @@ class _EscapingFormatter(logging.Formatter):
         return super().format(record)
 
 
+@also_named("after_fork")
 class LogQueue(logging.Handler):
     """Queues log records and writes them on a background thread.
 

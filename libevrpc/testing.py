@@ -11,6 +11,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from libevrpc import aio
+from libevrpc.aliases import also_named
 from libevrpc.call.interception import Call, Interceptor, converter
 from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import ServerStream
@@ -133,6 +134,7 @@ class _Fault:
     value: Any
 
 
+@also_named("take")
 class Faults:
     """Injects faults into a server under test. It is thread-safe.
 

@@ -33,6 +33,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, Unpack
 
+from libevrpc.aliases import also_named
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.client import RpcClient
@@ -241,6 +242,7 @@ class Discovery:
         self.target = target
 
 
+@also_named("add_client", "remove_client")
 class MultiServersDiscovery(Discovery):
     """Holds a list of servers that the program itself updates. It is thread-safe.
 
@@ -344,6 +346,7 @@ class EtcdRegistryDiscovery(Discovery):
         super().__init__(f"etcd://{addr}?layout=tinyrpc")
 
 
+@also_named("set_servers")
 class XClient(_BaseClient):
     """Calls one of many servers, or all of them. It is thread-safe.
 

@@ -50,12 +50,29 @@ HANDLER_FAULTS = (StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS)
 
 
 @also_named(
+    "all_fail",
+    "aside_share_max",
     "balancing_weight_of",
+    "claim_probe",
+    "compare",
+    "counts_every_call",
+    "faults",
+    "finished",
     "finished_as_declined",
+    "limit_reached",
+    "next_probe_s",
     "note_last_call_ended",
+    "on_error",
+    "pick",
+    "prefer_tags",
     "probe_by_calls",
+    "probed",
+    "set_aside",
     "sound_substitutes_for",
     "spread_keys_evenly",
+    "started",
+    "states",
+    "update",
     "usable",
 )
 class Balancer:

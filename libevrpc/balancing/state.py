@@ -22,7 +22,20 @@ with few calls."""
 _NO_FAILURES = (-NEVER_S,) * STALE_FAILURES
 
 
-@also_named("add_error", "error_share", "failed_at_s", "last_error_is_fault", "slow_calls")
+@also_named(
+    "add_error",
+    "add_latency",
+    "add_wait",
+    "breaker",
+    "error_share",
+    "failed_at_s",
+    "forget_latency",
+    "last_error_is_fault",
+    "results",
+    "slow_calls",
+    "tier",
+    "update",
+)
 class EndpointState:
     """Holds what a client has measured about one endpoint.
 

@@ -48,7 +48,7 @@ BURST_BYTES_MAX = 16 * 1024
 _T = TypeVar("_T")
 
 
-@also_named("check_length")
+@also_named("after_fork", "check_length", "end", "on_end", "on_event", "push", "streams")
 class Stream:
     """Sends and receives byte strings at one end of a raw stream.
 

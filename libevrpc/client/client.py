@@ -110,7 +110,19 @@ class Route(NamedTuple):
     settings: CallSettings
 
 
-@also_named("channel_factory", "options_and_request", "refined", "route")
+@also_named(
+    "after_fork",
+    "call_options",
+    "channel_factory",
+    "client_profile",
+    "client_protocol",
+    "close_routes",
+    "default_options",
+    "options_and_request",
+    "refined",
+    "route",
+    "typed_spec",
+)
 class ClientBase:
     """Settings, routes and connections, of `RpcClient` and of the client for asyncio."""
 

@@ -17,6 +17,7 @@ from contextvars import copy_context
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self
 
+from libevrpc.aliases import also_named
 from libevrpc.channel.sleeping import next_step_s
 from libevrpc.errors import EvrpcError, RpcError, StatusCode, UsageError
 from libevrpc.net import background_loop
@@ -38,6 +39,7 @@ _BY_CALLER = "cancelled_by_caller"
 """An attribute of the errors of `cancel_error`: a server may send the status CANCELLED too."""
 
 
+@also_named("is_orphaned", "on_cancel", "settle")
 class Completion(Generic[Response]):
     """Holds the eventual result or error of a call, or of one of its steps. Thread-safe.
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Generic, Self
 
+from libevrpc.aliases import also_named
 from libevrpc.call.stream import ClientStream
 from libevrpc.client.drivers import start_future
 from libevrpc.client.future import (
@@ -192,6 +193,7 @@ def start_upload(exchange: Exchange, requests: Iterable[Any], here: bool) -> Cal
     return outcome
 
 
+@also_named("exchange")
 class StreamHandle:
     """What the program holds of a streaming call. Dropping it cancels the call."""
 

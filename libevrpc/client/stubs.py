@@ -64,7 +64,7 @@ class CallArguments(StreamArguments, total=False):
     idempotent: bool | None
 
 
-@also_named("options", "spec")
+@also_named("client", "options", "spec")
 class MethodBase(Generic[Request, Response]):
     """What the methods of all kinds have in common."""
 

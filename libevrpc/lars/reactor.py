@@ -18,6 +18,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError
 
+from libevrpc.aliases import also_named
 from libevrpc.balancing.backoff import Backoff, BackoffPolicy
 from libevrpc.config.choices import Security
 from libevrpc.errors import ConfigError, ProtocolError, UsageError
@@ -73,6 +74,7 @@ AnyPeer = TypeVar("AnyPeer", bound=Peer)
 Hook = Callable[["Connection"], object]
 
 
+@also_named("dispatch", "loops")
 class _Reactor(Service, Generic[AnyPeer]):
     """Loops, and the handlers of messages by id."""
 
@@ -139,6 +141,7 @@ class _Owner:
         self.on_shut = connection._on_shut_
 
 
+@also_named("on_bytes", "on_eof", "on_shut")
 class Connection:
     """Represents one TCP connection, and implements `Peer`.
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-@also_named("part_factories")
+@also_named("after_fork", "part_factories")
 class RpcServer:
     """Serves typed services, protobuf services and plain objects.
 

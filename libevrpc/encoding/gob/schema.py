@@ -105,7 +105,23 @@ class Field:
     make_default: Callable[[], Any] | None = None
 
 
-@also_named("is_struct", "shown", "type_id")
+@also_named(
+    "definition",
+    "elem",
+    "fields",
+    "head",
+    "is_struct",
+    "key",
+    "kind",
+    "length",
+    "make",
+    "name",
+    "needs",
+    "shown",
+    "type_id",
+    "weight",
+    "zero",
+)
 @dataclasses.dataclass(slots=True, eq=False)
 class Schema:
     """Describes one gob type for reading and writing; see `schema_of`. It is immutable."""

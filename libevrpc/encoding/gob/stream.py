@@ -36,7 +36,7 @@ _RAW = frozenset({Kind.BYTES, Kind.STRING, *SELF_ENCODED})
 _NUMBERS = frozenset({Kind.BOOL, Kind.INT, Kind.UINT, Kind.FLOAT})
 
 
-@also_named("table", "type_id")
+@also_named("data", "pos", "table", "type_id")
 @dataclass(frozen=True, slots=True)
 class RawValue:
     """Holds a value that `GobReader` has received but not decoded. It is thread-safe."""

@@ -159,6 +159,7 @@ class ServicerContext(HasHandlerStatus, MigrationContext):
         return path_of(self.controller)
 
 
+@also_named("dump", "load")
 @grpc.aio.ServicerContext.register
 class AioServicerContext(_Context):
     """Implements `grpc.aio.ServicerContext` for async handlers.

@@ -11,6 +11,7 @@ from typing import Self, TypeVar
 
 from google.protobuf.message import DecodeError
 
+from libevrpc.aliases import also_named
 from libevrpc.config.rules import SPAN_MAX_S
 from libevrpc.errors import ConfigError, Errno, ProtocolError, RpcError, StatusCode, UsageError
 from libevrpc.gen import lars_pb2
@@ -45,6 +46,7 @@ def udp_address(text: str, ports: int, *, listening: bool = False) -> tuple[str,
         raise ConfigError(f"{text}: no IPv4 address: {exc.strerror}") from None
 
 
+@also_named("after_fork")
 class LarsClient:
     """Asks an agent for hosts, and reports the results of calls to them.
 
