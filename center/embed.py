@@ -48,6 +48,9 @@ CENTER = center_pb2.DESCRIPTOR.services_by_name["Center"]
 class CenterNode:
     """Runs one center of a cluster from within this program. It is not thread-safe.
 
+    Without `center_id`, the constructor must resolve the names in the list to find its line. Pass
+    it if the center's name may not be in DNS yet.
+
     Args:
         center_id: the center's id. By default, the line with an address of this machine gives it.
         centers_list: the path of the list; by default `./centers_list`, then `/tmp/centers_list`.

@@ -1,6 +1,18 @@
-"""The bytes of a center's record; docs/reference/center-data.md has the layout.
+"""Encode and decode the file in which a center stores its record.
 
-Format 2 is a snapshot. Format 3 is a series of frames: a snapshot, then the changes since.
+A file begins with MAGIC, one byte for the format, and the big-endian CRC-32 of that byte and the
+rest of the file. In format 2, which a clean stop leaves, the rest is a snapshot in msgpack. In
+format 3, which a running center writes, the rest is a series of frames:
+
+    4 bytes   FRAME_MARK
+    4 bytes   the frame's offset in the file, big-endian
+    4 bytes   the length of the body, big-endian
+    any       the body in msgpack: the snapshot in the first frame, and
+              [promised epoch, committed, patches] in the others
+    4 bytes   the CRC-32 of the format byte and of all frames up to here, little-endian
+
+An unreadable last frame is dropped, because a crash can tear a write that was not yet
+acknowledged. Later damage to the end of the file looks the same.
 
 Releases that read only format 2 compare the checksum in the head with the whole file before they
 look at the version. To be refused by them as newer, a growing file needs a constant checksum. So

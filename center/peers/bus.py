@@ -73,7 +73,11 @@ REFUSED_RETRY_S = 0.5
 
 # Sizes and limits
 BATCH_MAX = 64
-"""Most messages in a batch; a longer one is junk."""
+"""Most messages in a batch; a longer one is junk.
+
+The total size of a batch is not limited, because ZeroMQ buffers all parts until the last has
+arrived.
+"""
 BATCHES_PER_TURN_MAX = 64
 """Most batches that are started in one turn."""
 TURN_S = 0.02

@@ -415,7 +415,11 @@ class Balancer:
             self._plan_probe()
 
     def _sound_substitutes_for_(self, leaving: Endpoint) -> list[Endpoint]:
-        """Return the endpoints that would get the calls of another, and seem able to run them."""
+        """Return the endpoints that would get the calls of another, and seem able to run them.
+
+        The client knows only its own calls, so a server that it has not called lately may be
+        broken, and a recalled call may fail there.
+        """
         own = self._states.get(leaving.address)
         own_share = own._error_share_ if own and own._last_error_is_fault_ else 0.0
         errors_max = own_share + ERROR_WEIGHT  # One recent fault reaches this share.

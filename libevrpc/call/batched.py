@@ -110,6 +110,9 @@ def batched(
     all calls of its batch, unless the handler is `idempotent`. If there are several, only the log
     gets its text, except for an `RpcError` or a declared exception.
 
+    An async or inline handler that calls a plain batched method blocks its loop until the batch has
+    run.
+
     Args:
         size_max: the most items in a batch, up to 65,536.
         wait_s: how long a call waits for further ones, up to 60 s. With 0, a batch has the calls

@@ -197,7 +197,11 @@ class ClientBase:
         self._lost_streams: deque[RpcError] = deque(maxlen=1)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Describe an equal client: a copy has connections of its own."""
+        """Describe an equal client: a copy has connections of its own.
+
+        `copy.copy` is shallow, so a stub in an attribute of a subclass still uses the original
+        client.
+        """
         return _copied_client, (type(self), *self._arguments()), self.__getstate__()
 
     def __getstate__(self) -> dict[str, Any]:

@@ -12,7 +12,10 @@ from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 
 AVOID_S = 5.0
-"""How long the calls of a service or method avoid a server after such an error."""
+"""How long the calls of a service or method avoid a server after such an error.
+
+While a server is avoided, the time to choose a server grows with the length of the list.
+"""
 NAMES_MAX = 1024
 """Services and methods that a router remembers, since a gateway calls whatever it is asked for.
 The name that was refused longest ago makes room."""

@@ -21,6 +21,7 @@ WHOLE_FROM_PART: Final = 64
 """The memory of a message is allocated in one piece once this part of it has arrived. A buffer that
 went on growing would be moved several times."""
 _SEARCHED_BYTES: Final = 4096
+"""How far into a message an array is searched for. An array behind longer values is copied."""
 _find_array = re.compile(rb"\xa4data\xc9(....)\x01", re.DOTALL).search
 """See `array_head`."""
 

@@ -1,4 +1,7 @@
-"""Servers and channels that take the place of grpcio's. Only this package needs grpcio."""
+"""Servers and channels that take the place of grpcio's. Only this package needs grpcio.
+
+The tests in unit_test/grpcio/differential run the same programs on grpcio and on this package.
+"""
 
 from __future__ import annotations
 

@@ -249,6 +249,9 @@ class Database:
         After a commit whose answer was lost, only the id shows whether the rows were added. If that
         commit is still under way, the history's primary key fails this transaction. Without a
         history, the counts themselves show it, unless another program has changed them since.
+
+        The id is known only while the history keeps it, so a batch is stored exactly once only if
+        the outage is shorter than `history_s`.
         """
         with self._transaction() as connection:
             is_repeated = batch_id in self._unconfirmed

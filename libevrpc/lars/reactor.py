@@ -276,6 +276,8 @@ class _TcpLoop:
 class TcpServer(_Reactor[Connection]):
     """Serves messages over TCP with a pool of event loops.
 
+    Each callback starts with empty context variables. A half-closed connection counts as closed.
+
     Args:
         listen: the address, as `host:port`. Port 0 picks a free port.
         threads: the number of event loops.

@@ -57,6 +57,9 @@ def chain_of_context(context: ssl.SSLContext) -> Chain:
     """Return the period of a server's own certificate, as a handshake in memory shows it.
 
     Before Python 3.13, `ssl` does not show the issuers that the peer has sent.
+
+    The result is empty if the context has an `sni_callback`, or if it requires client certificates
+    and allows only TLS 1.2.
     """
     if context.sni_callback is not None:  # the program chooses a certificate for each client
         return ()

@@ -2,6 +2,9 @@
 
 `ssl` releases the GIL for each record that it decrypts. Beside a thread that computes in Python,
 getting it back takes a whole switch interval, hundreds of times as long as the work on the record.
+
+An interval that the program sets meanwhile stays in effect, but `sys.getswitchinterval` can return
+the short one.
 """
 
 from __future__ import annotations

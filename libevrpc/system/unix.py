@@ -1,4 +1,8 @@
-"""macOS, and what Linux shares with it. Other Unix systems get the same, untested."""
+"""macOS, and what Linux shares with it. Other Unix systems get the same, untested.
+
+The code for macOS follows Apple's documentation and has run only against stand-ins: the full sync
+of a file, the count of unacknowledged bytes, and socket options after a reset.
+"""
 
 from __future__ import annotations
 

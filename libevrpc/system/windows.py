@@ -1,4 +1,9 @@
-"""Windows. It can poll only sockets, has no fork, and sends no signals between processes."""
+"""Windows. It can poll only sockets, has no fork, and sends no signals between processes.
+
+This code has run only under Wine. That leaves untested Ctrl-C and Ctrl-Break from a console, the
+count of unacknowledged bytes, the quick refusal of a closed loopback port, and the reset of a
+connection.
+"""
 
 from __future__ import annotations
 

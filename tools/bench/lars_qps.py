@@ -15,7 +15,10 @@ from libevrpc.protocols.lars.codec import AGENT
 
 
 def ask(client: LarsClient, number: int, totals: list[int], done: threading.Event) -> None:
-    """Count the pairs in `totals`."""
+    """Count the pairs in `totals`.
+
+    The agent counts these reports like real ones, so use modules of your own.
+    """
     while not done.is_set():
         try:
             client.report(number + 1, 1, *client.get_host(number + 1, 1), 0)

@@ -20,7 +20,10 @@ REFUSALS = {
 
 
 def simulate(client: LarsClient, given: argparse.Namespace) -> int:
-    """Print each call and the sums; return the exit status."""
+    """Print each call and the sums; return the exit status.
+
+    The agent counts these reports like real ones, so use a module of your own.
+    """
     print(f"err_rate = {given.err_rate}")
     rng = random.Random(given.seed)
     sums: dict[tuple[str, int], list[int]] = defaultdict(lambda: [0, 0])

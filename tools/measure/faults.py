@@ -4,7 +4,7 @@ Usage: tools/measure/faults.py [--rounds N] [--only TEXT] [--silence] [--dark SE
 
 Each fault happens N times (default: 20) to three or five centers, each in its own network
 namespace, with two servers and a client at steady load. Observers record a history, which is
-checked against the promises of docs/design-goals.md. `--silence` also freezes four
+checked against the promises of tools/measure/README.md. `--silence` also freezes four
 of ten servers, which takes 70 s. `--dark` kills all centers once for that time. Exit status 1: a
 promise does not hold. Needs the right to create network namespaces.
 """

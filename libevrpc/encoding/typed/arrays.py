@@ -49,6 +49,8 @@ SCHEMA = {
 def write(array: Array) -> dict[str, Plain]:
     """Return the map of an array. It refers to the memory of one that is contiguous.
 
+    A strided or transposed array is copied, even if the caller lends its arrays.
+
     Raises:
         TypeError: the bytes of the array are not its whole value.
     """

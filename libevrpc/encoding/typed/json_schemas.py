@@ -39,6 +39,9 @@ def schemas_of(
 
     A class that is written otherwise than it is read, as with a computed field, gets a second
     schema whose name ends with "-Output".
+
+    A `datetime` gets the format `date-time` only with `msgspec.Meta(tz=True)`, because that format
+    requires an offset and a naive value stays naive.
     """
     hints = [*inputs, *outputs]
     forms = list(map(form_of, hints))

@@ -39,6 +39,9 @@ class RecordForm(Form):
 
     Unless the form is native, a Struct with the same fields stands in for the class as wire type.
 
+    A class that msgspec builds itself may keep an omitted field's constant default in the class, so
+    `vars()` of the received object can lack that field.
+
     Args:
         tag: of a member of a union. msgspec knows tags only in Structs, so it needs a stand-in.
         is_for_results: see `form_of`.

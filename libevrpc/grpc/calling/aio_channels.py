@@ -1,4 +1,4 @@
-"""`channel`: takes the place of the channels of `grpc.aio`. See docs/howto/grpcio-client.md."""
+"""`channel`: takes the place of the channels of `grpc.aio`. See docs/howto/grpc.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`channel`: takes the place of grpcio's channels for threads. See docs/howto/grpcio-client.md."""
+"""`channel`: takes the place of grpcio's channels for threads. See docs/howto/grpc.md."""
 
 from __future__ import annotations
 

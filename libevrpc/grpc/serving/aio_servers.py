@@ -1,4 +1,4 @@
-"""`server`: takes the place of `grpc.aio.server`. See docs/howto/grpcio-server.md."""
+"""`server`: takes the place of `grpc.aio.server`. See docs/howto/grpc.md."""
 
 from __future__ import annotations
 

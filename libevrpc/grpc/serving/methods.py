@@ -167,6 +167,7 @@ class Methods:
         bytes_max = self._options.receive_bytes_max
 
         def decode(payload: bytes, content_type: int) -> Any:
+            # Over PRPC and HTTP this is the first check, so a long request has already arrived.
             if len(payload) > bytes_max:
                 raise too_long(len(payload), bytes_max, "receive", Errno.BAD_REQUEST)
             if content_type and described is not None:  # JSON, or protobuf's text format

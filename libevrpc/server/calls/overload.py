@@ -2,7 +2,7 @@
 
 `CallQueue` orders the calls that wait for a worker or a batch, and finds their excess.
 `DeadlineLimiter` does the latter for an async method, whose calls wait inside its handler.
-The traffic simulator runs the same queue. docs/reference/overload.md states the rules for users.
+The traffic simulator runs the same queue. docs/howto/overload.md states the rules for users.
 
 A *time-out* is the whole time that a call had when it arrived. Most thresholds are shares of it.
 """

@@ -260,6 +260,9 @@ class TableCore:
 
         The request skips `screen` only if no rule can apply and the call needs no place in the
         workers' queue. It then gets the thread that `Executors.start` would choose.
+
+        An inline handler cannot be interrupted, so the server sends its result even after the
+        deadline.
         """
         entry = self.host.methods.by_name.get(request.head.name)
         poller = self.poller

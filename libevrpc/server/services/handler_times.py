@@ -52,7 +52,11 @@ class MethodStatistics:
 
 
 def advised_workers(methods: Iterable[MethodStatistics]) -> int | None:
-    """Return (wait + CPU) / CPU for this mix of calls; None if no worker's call was measured."""
+    """Return (wait + CPU) / CPU for this mix of calls; None if no worker's call was measured.
+
+    On an overloaded host the result is too high, because waiting for a core counts as waiting. It
+    is for one core, also without the GIL.
+    """
     cpu_s = wait_s = 0.0
     for each in methods:
         if not each.inline and each.cpu_s is not None and each.wait_s is not None:

@@ -33,7 +33,9 @@ async function keepCalling() {
 }
 
 async function main() {
-  await loadXxhashApi(); // docs/howto/other-languages.md gives the reason
+  // grpc-js-xds 1.14 loads its hash function when the first list arrives, and a second list can
+  // overtake that one meanwhile.
+  await loadXxhashApi();
   keepCalling();
   for await (const line of readline.createInterface({ input: process.stdin })) {
     let left = Number(line);

@@ -1,4 +1,8 @@
-"""`Adapter`: reads and writes the parts of a message that are Pydantic's."""
+"""`Adapter`: reads and writes the parts of a message that are Pydantic's.
+
+Pydantic before 2.14 may run model validators again on an instance that a handler returns within a
+dict.
+"""
 
 from __future__ import annotations
 
