@@ -148,6 +148,8 @@ def test_an_idle_server_gets_its_loop_back_and_keeps_no_descriptor():
 
 def test_async_calls_alone_do_not_keep_the_loop_on_a_worker(no_takeover, readers, monkeypatch):
     monkeypatch.setattr(executors, "TAKEOVER_S", NEVER_S)
+    # A preempted `plain` would count as slow, and its next call would recall the loop.
+    monkeypatch.setattr("libevrpc.server.services.methods.FAST_HANDLER_S", NEVER_S)
     with Site() as site:
         wait_until(lambda: site.call("plain") and "work" in readers[-1])
         readers.clear()
