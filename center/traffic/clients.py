@@ -15,7 +15,7 @@ from center.traffic.servers import Attempt, Outcome, Server
 from center.xds.resources import shares_of
 from libevrpc.balancing.balancers import RoundRobinBalancer, balancer_named
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.balancing.retry import RetryBudget, RetryPolicy
+from libevrpc.balancing.retry import RetryBudget
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.router import Router
 from libevrpc.cluster.clustermap import ClusterMap
@@ -73,7 +73,7 @@ class DefaultClient:
             SERVICE,
             balancer,
             RetryBudget(),
-            RetryPolicy(),
+            _DEFAULTS.retries_max,
             rng,
             cast(Any, loop),
             cast(Any, partial(_Channel, loop)),

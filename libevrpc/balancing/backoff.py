@@ -32,11 +32,11 @@ class BackoffPolicy:
     max_s: float = 2.0
     jitter: float = 0.5
 
-    def delay_s(self, failures: int, rng: Randomness) -> float:
-        """Return the delay after `failures` >= 1 failures in a row."""
+    def delay_s(self, failures: int, random: float) -> float:
+        """Return the delay after `failures` >= 1 failures in a row; `random` is from 0 to 1."""
         doublings = min(failures - 1, DOUBLINGS_MAX)
         whole_s = min(self.max_s, self.first_s * 2.0**doublings)
-        return float(whole_s * (1.0 - self.jitter * rng.random()))
+        return float(whole_s * (1.0 - self.jitter * random))
 
 
 class Backoff:
@@ -52,7 +52,7 @@ class Backoff:
     def failed(self) -> float:
         """Count a failure; return the delay in seconds before the next try."""
         self.failures += 1
-        return self._policy.delay_s(self.failures, self._rng)
+        return self._policy.delay_s(self.failures, self._rng.random())
 
     def succeeded(self) -> None:
         """Start over from the first delay."""

@@ -1,4 +1,4 @@
-"""Retries: whether a failed call is tried again.
+"""The kinds of failed calls, and the budget for their retries.
 
 Three kinds of failed calls may be repeated:
 
@@ -11,7 +11,7 @@ Three kinds of failed calls may be repeated:
   repeated, if the budget has a credit.
 
 Calls that are past their deadline or cancelled, and calls with any other answer, are not repeated.
-`libevrpc.client.retry_rules` has the retries beside this policy, and their order.
+`libevrpc.client.retry_rules` has this rule and all other rules of retries.
 
 The budget exists because repeated work makes an overload worse. A call that was never executed has
 caused no work, so it is repeated even where no credit is left, and a rolling restart loses no call:
@@ -23,13 +23,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from libevrpc.balancing.backoff import BackoffPolicy, Randomness
 from libevrpc.errors import Errno, RpcError, StatusCode
 
 BUDGET_WINDOW_S = 10
 """How long a credit lives."""
-RETRY_BACKOFF = BackoffPolicy(first_s=0.005, max_s=0.2)
-"""Usual delays between tries of one call."""
 
 _TRANSPORT_ERRNOS = frozenset(
     {Errno.FAILED_SOCKET, Errno.EOF, Errno.CLOSED, Errno.TLS, Errno.REJECTED}
@@ -44,13 +41,6 @@ class Retry:
     """Try again, on another server if there is one, after `delay_s` (0: at once)."""
 
     delay_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class GiveUp:
-    """Raise the error; `reason` is for the log."""
-
-    reason: str
 
 
 class FailureKind(Enum):
@@ -132,58 +122,3 @@ class RetryBudget:
         self._second = second
         # The total is summed anew, so that rounding errors do not accumulate.
         self._total = sum(self._sums)
-
-
-@dataclass(frozen=True, slots=True, eq=False, repr=False)
-class RetryPolicy:
-    """How often and how soon calls are tried again. Immutable, any thread.
-
-    Attributes:
-        retries_max: tries after the first one.
-        backoff: delay before a retry after an overload, and before every second and later
-            retry of any kind; the first of the other kinds starts at once.
-    """
-
-    retries_max: int = 3
-    backoff: BackoffPolicy = RETRY_BACKOFF
-
-    def next_step(
-        self,
-        error: RpcError,
-        *,
-        sent: bool,
-        idempotent: bool,
-        retries: int,
-        budget: RetryBudget,
-        rng: Randomness,
-        now_s: float,
-        deadline_s: float,
-    ) -> Retry | GiveUp:
-        """Decide what follows from a failed try. Under the client's lock, as the budget.
-
-        Args:
-            error: what the try failed with.
-            sent: a byte of the request may have reached the server.
-            idempotent: executing the call twice does no harm.
-            retries: how many retries this call has had.
-            budget: takes a credit for each retry.
-            rng: jitter.
-            now_s: the present.
-            deadline_s: instant by which the call must have ended.
-        """
-        kind = kind_of(error, sent)
-        if kind is FailureKind.FINAL:
-            return GiveUp("final")
-        if kind is FailureKind.MAYBE_EXECUTED and not idempotent:
-            return GiveUp("may have been executed and is not idempotent")
-        if retries >= self.retries_max:
-            return GiveUp("retries used up")
-        delay_s = 0.0
-        if retries or kind is FailureKind.OVERLOAD:
-            delay_s = self.backoff.delay_s(retries + 1, rng)
-        if now_s + delay_s >= deadline_s:
-            return GiveUp("no time left before the deadline")
-        has_credit = budget.try_draw(now_s)
-        if not has_credit and kind is not FailureKind.NEVER_EXECUTED:
-            return GiveUp("retry budget used up")
-        return Retry(delay_s)

@@ -35,6 +35,7 @@ from libevrpc.client.options import CallOptions
 from libevrpc.client.retry_rules import (
     MOVES_MAX,
     Action,
+    Decision,
     Failure,
     History,
     Lack,
@@ -328,7 +329,7 @@ class Attempts:
             failure.sent = True
         else:
             self._report_failure(call, error, failure.broken, now_s)
-        decision = decide(failure, self._history, self._terms(), now_s)
+        decision = self._decide(failure, now_s)
         self._history = decision.history
         if decision.action is Action.FAIL:
             if failure.undelivered:
@@ -343,6 +344,23 @@ class Attempts:
         if decision.action is Action.AWAIT_REGISTRY:
             return self._wait(router.registry_answered, error, now_s)
         return Retry(decision.delay_s)
+
+    def _decide(self, failure: Failure, now_s: float) -> Decision:
+        """Ask the rules, and charge their decision to the budget and the throttle.
+
+        Each of these checks and counts in one step, so it stays exact among threads.
+        """
+        terms = self._terms()
+        decision = decide(failure, self._history, terms, now_s)
+        if decision.takes_credit and not self.options.router.take_credit(now_s):
+            terms.has_credit = False
+            decision = decide(failure, self._history, terms, now_s)
+        policy = self.options.spec.status_retries
+        throttle = None if policy is None else policy.throttle
+        if decision.counts_in_throttle and throttle is not None and not throttle.count_failure():
+            terms.throttled = True
+            decision = decide(failure, self._history, terms, now_s)
+        return decision
 
     def _failure_of(self, call: ClientCall) -> Failure | None:
         """Describe how a try has failed; return None if a one-way request counts as sent."""
@@ -379,6 +397,7 @@ class Attempts:
         return Terms(
             options.router,
             self.deadline_s,
+            options.router.random(),
             idempotent=options.idempotent,
             fails_fast=options.settings.fails_fast,
             waits_for_ready=options.waits_for is not None,

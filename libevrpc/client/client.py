@@ -20,7 +20,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
 from libevrpc.balancing.breaker import BreakerPolicy
-from libevrpc.balancing.retry import RetryBudget, RetryPolicy
+from libevrpc.balancing.retry import RetryBudget
 from libevrpc.call.interception import Chain, Interceptor
 from libevrpc.call.scope import current_scope
 from libevrpc.call.stream import Stream
@@ -461,7 +461,7 @@ class ClientBase:
             service,
             balancer,
             RetryBudget(settings.retry_budget_percent / 100.0),
-            RetryPolicy(settings.retries_max),
+            settings.retries_max,
             self._rng,
             loop,
             self.channel_factory(loop),

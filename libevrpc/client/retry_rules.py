@@ -8,14 +8,15 @@ The first rule that allows another try decides. If none does, the call fails.
     3. the request has not reached a server that is gone  no
     4. the call was recalled from a stopping server       no
     5. the dial has failed, and the call `fails_fast`     no
-    6. the client's `RetryPolicy` allows a retry          yes
+    6. the `FailureKind` and the budget allow a retry     yes
     7. the call waits for a ready server                  no
     8. the method's `StatusRetries` allow a retry         no, they have their own limit
 
 A call whose server lacks the service or method skips rules 3 to 6.
 
-The rules change nothing themselves: they return a new `History`. Only the two policies have an
-effect when they are asked, because they take a credit from a budget that all calls share.
+`decide` is pure: it changes nothing, reads no clock and draws no random number. All calls share the
+retry budget and the throttle, so a `Decision` only says what it takes from them. `Attempts` carries
+that out. If one of them refuses, `Attempts` notes that in the `Terms` and calls `decide` again.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Protocol
 
-from libevrpc.balancing.retry import FailureKind, GiveUp, Retry, kind_of
+from libevrpc.balancing.backoff import BackoffPolicy
+from libevrpc.balancing.retry import FailureKind, Retry, kind_of
 from libevrpc.errors import Errno, RpcError
 from libevrpc.net.addresses import Endpoint
 
 MOVES_MAX = 4
 """How often a call goes to an idle process, which another call may reach first each time."""
+_BACKOFF = BackoffPolicy(first_s=0.005, max_s=0.2)
+"""The pauses of rule 6. The first retry of a call has none, except after an overload."""
 _READY_RETRY_S = 0.05
 """The pause of a call that waits for a ready server, after a try that no server has taken."""
 _RECALLED_RETRY_S = 0.2
@@ -89,7 +93,7 @@ class History:
 
 
 class Servers(Protocol):
-    """What the rules ask of a `Router`."""
+    """What the rules read from a `Router`."""
 
     closed: bool
     retries_max: int
@@ -103,27 +107,12 @@ class Servers(Protocol):
     def has_untried(self, tried: Collection[Endpoint]) -> bool:
         """Return whether another endpoint is listed."""
 
-    def random(self) -> float:
-        """Return a number from 0 to 1."""
-
-    def next_step(
-        self,
-        error: RpcError,
-        *,
-        sent: bool,
-        idempotent: bool,
-        retries: int,
-        now_s: float,
-        deadline_s: float,
-    ) -> Retry | GiveUp:
-        """Ask the client's `RetryPolicy`, which may take a credit."""
-
 
 class StatusPolicy(Protocol):
-    """What the rules ask of `StatusRetries`."""
+    """What the rules read from `StatusRetries`."""
 
     def covers(self, error: RpcError) -> bool:
-        """Return whether a status allows a retry, and count it in the throttle."""
+        """Return whether a status allows a retry."""
 
     def delay_s(self, error: RpcError, retries: int, random: float) -> float | None:
         """Return the pause before the next try, or None if there is no further try."""
@@ -135,10 +124,13 @@ class Terms:
 
     servers: Servers
     deadline_s: float
+    random: float  # from 0 to 1, for the jitter of a pause
     idempotent: bool = False
     fails_fast: bool = False
     waits_for_ready: bool = False
     status_policy: StatusPolicy | None = None
+    has_credit: bool = True  # False once the budget has refused a credit for this failure
+    throttled: bool = False  # True once the throttle has refused a retry for this failure
 
 
 class Action(Enum):
@@ -157,6 +149,8 @@ class Decision:
     action: Action
     history: History
     delay_s: float = 0.0
+    takes_credit: bool = False  # from the retry budget
+    counts_in_throttle: bool = False  # as a failure, if the method has a throttle
 
 
 def decide(failure: Failure, history: History, terms: Terms, now_s: float) -> Decision:
@@ -171,7 +165,8 @@ def decide(failure: Failure, history: History, terms: Terms, now_s: float) -> De
         decision = (
             _after_undelivered(failure, history, terms, now_s)
             or _after_recall(failure, history, terms, now_s)
-            or _by_client(failure, history, terms, now_s)
+            or _after_failed_dial(failure, history, terms, now_s)
+            or _by_budget(failure, history, terms, now_s)
         )
     return decision or _by_program(failure, history, terms, now_s)
 
@@ -243,34 +238,50 @@ def recalled_pause(history: History, terms: Terms, now_s: float) -> Retry | None
     """Let a recalled call wait for a server, as long as it could have waited in its queue."""
     if now_s >= history.drain_ends_s or terms.servers.closed:
         return None
-    delay_s = _RECALLED_RETRY_S * (0.5 + terms.servers.random())
+    delay_s = _RECALLED_RETRY_S * (0.5 + terms.random)
     if now_s + delay_s >= terms.deadline_s:
         return None
     return Retry(delay_s)
 
 
-def _by_client(failure: Failure, history: History, terms: Terms, now_s: float) -> Decision | None:
-    """Apply rules 5 and 6, which come from the settings of the client."""
-    servers = terms.servers
+def _fails_fast(failure: Failure, terms: Terms) -> bool:
+    """Return True if the dial has failed, and the call is not to wait for another one."""
     dial_failed = failure.dialled and not failure.sent and failure.error.errno != Errno.STOPPING
-    fails_fast = dial_failed and terms.fails_fast
-    # grpcio's programs expect any server that can be connected. An endpoint that comes again ends
-    # that search, since the balancer may choose no other.
-    if fails_fast and failure.endpoint not in history.tried:
+    return dial_failed and terms.fails_fast
+
+
+def _after_failed_dial(
+    failure: Failure, history: History, terms: Terms, now_s: float
+) -> Decision | None:
+    """Apply rule 5: try each server once, as grpcio's programs expect any that can be connected."""
+    servers = terms.servers
+    # An endpoint that comes again ends the search, since the balancer may choose no other.
+    if _fails_fast(failure, terms) and failure.endpoint not in history.tried:
         may_go_on = now_s < terms.deadline_s and not servers.closed
         if may_go_on and servers.has_untried((*history.tried, failure.endpoint)):
             return _retry(failure, history)
-    step = servers.next_step(
-        failure.error,
-        sent=failure.sent,
-        idempotent=terms.idempotent,
-        retries=history.counted,
-        now_s=now_s,
-        deadline_s=terms.deadline_s,
-    )
-    if isinstance(step, GiveUp) or fails_fast:
+    return None
+
+
+def _by_budget(failure: Failure, history: History, terms: Terms, now_s: float) -> Decision | None:
+    """Apply rule 6: repeat a call if that is harmless; see `libevrpc.balancing.retry`."""
+    kind = kind_of(failure.error, failure.sent)
+    if kind is FailureKind.FINAL or (kind is FailureKind.MAYBE_EXECUTED and not terms.idempotent):
         return None
-    return _retry(failure, replace(history, counted=history.counted + 1), step.delay_s)
+    if terms.servers.closed or history.counted >= terms.servers.retries_max:
+        return None
+    if not terms.has_credit and kind is not FailureKind.NEVER_EXECUTED:
+        return None
+    delay_s = 0.0
+    if history.counted or kind is FailureKind.OVERLOAD:
+        delay_s = _BACKOFF.delay_s(history.counted + 1, terms.random)
+    if now_s + delay_s >= terms.deadline_s:
+        return None
+    if _fails_fast(failure, terms):  # It takes the credit, but only rules 7 and 8 may repeat it.
+        decision = _by_program(failure, history, terms, now_s)
+    else:
+        decision = _retry(failure, replace(history, counted=history.counted + 1), delay_s)
+    return replace(decision, takes_credit=terms.has_credit)
 
 
 def _by_program(failure: Failure, history: History, terms: Terms, now_s: float) -> Decision:
@@ -281,12 +292,15 @@ def _by_program(failure: Failure, history: History, terms: Terms, now_s: float) 
     if terms.waits_for_ready and kind_of(failure.error, failure.sent) is FailureKind.NEVER_EXECUTED:
         if may_retry:
             return _retry(failure, history, min(_READY_RETRY_S, left_s))
-    # `covers` comes first: a throttle also counts a failure that cannot be retried.
-    elif policy is not None and policy.covers(failure.error) and may_retry and left_s > 0.0:
-        delay_s = policy.delay_s(failure.error, history.status_retries, terms.servers.random())
-        history = replace(history, status_retries=history.status_retries + 1)
-        if delay_s is not None:
-            return _retry(failure, history, min(delay_s, left_s))
+    elif policy is not None and policy.covers(failure.error) and not terms.throttled:
+        if may_retry and left_s > 0.0:
+            delay_s = policy.delay_s(failure.error, history.status_retries, terms.random)
+            history = replace(history, status_retries=history.status_retries + 1)
+            if delay_s is not None:
+                decision = _retry(failure, history, min(delay_s, left_s))
+                return replace(decision, counts_in_throttle=True)
+        # A throttle also counts a failure that cannot be retried.
+        return Decision(Action.FAIL, history, counts_in_throttle=True)
     return Decision(Action.FAIL, history)
 
 

@@ -14,7 +14,7 @@ from libevrpc.balancing.faults import is_fault, is_mistake
 from libevrpc.balancing.hangs import HangDetector
 from libevrpc.balancing.outliers import FAILED
 from libevrpc.balancing.pool import Exclusions
-from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
+from libevrpc.balancing.retry import RetryBudget
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import Recall
 from libevrpc.channel.pending import ClientCall
@@ -116,7 +116,6 @@ class Router(RouterCore):
         service: name for log lines.
         balancer: chooses the endpoints; of this router alone.
         budget, hedge_budget: credits for retries, and for second tries beside a slow one.
-        policy: which calls are retried.
         rng: for random delays.
         loop: the background loop, for probes.
         open_channel: makes the channel of an endpoint.
@@ -145,7 +144,7 @@ class Router(RouterCore):
         service: str,
         balancer: Balancer,
         budget: RetryBudget,
-        policy: RetryPolicy,
+        retries_max: int,
         rng: Random,
         loop: EventLoop,
         open_channel: Callable[[Endpoint], Channel],
@@ -162,7 +161,7 @@ class Router(RouterCore):
         self.on_change: Callable[[], object] = _do_nothing
         self.client_closed = threading.Event()
         self.closed = False
-        self.retries_max = policy.retries_max
+        self.retries_max = retries_max
         self.registry_error: Callable[[], RpcError | None] = _do_nothing
         self.refresh: Callable[[], object] = _do_nothing
         self._service = service
@@ -170,7 +169,6 @@ class Router(RouterCore):
         self._budget = budget
         self._hedge_budget = hedge_budget or RetryBudget(0.0)
         self._hangs = HangDetector()
-        self._policy = policy
         self._rng = rng
         self._loop = loop
         self._clock = clock
@@ -451,31 +449,11 @@ class Router(RouterCore):
             self._refresh_at_s = now_s + _REFRESH_EVERY_S
             self.refresh()
 
-    def next_step(
-        self,
-        error: RpcError,
-        *,
-        sent: bool,
-        idempotent: bool,
-        retries: int,
-        now_s: float,
-        deadline_s: float,
-    ) -> Retry | GiveUp:
-        """Decide whether a failed call is tried again; see `RetryPolicy.next_step`."""
-        if self.closed:
-            return GiveUp("client is closed")
+    def take_credit(self, now_s: float) -> bool:
+        """Take a credit from the retry budget; return False if it has none."""
         self.credit_calls(now_s)
         with self._lock:
-            return self._policy.next_step(
-                error,
-                sent=sent,
-                idempotent=idempotent,
-                retries=retries,
-                budget=self._budget,
-                rng=self._rng,
-                now_s=now_s,
-                deadline_s=deadline_s,
-            )
+            return self._budget.try_draw(now_s)
 
     def random(self) -> float:
         """Return a number from 0 to 1, for a delay."""

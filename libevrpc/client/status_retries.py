@@ -65,10 +65,8 @@ class StatusRetries:
     throttle: RetryThrottle | None = None
 
     def covers(self, error: RpcError) -> bool:
-        """Return True if the status of a failed try allows a retry, and count the try."""
-        if (error.grpc_code or error.code) not in self.codes:
-            return False
-        return self.throttle is None or self.throttle.count_failure()
+        """Return True if the status of a failed try allows a retry."""
+        return (error.grpc_code or error.code) in self.codes
 
     def delay_s(self, error: RpcError, retries: int, random: float) -> float | None:
         """Return the pause before the next try after so many `retries`; None: there is no try.

@@ -28,5 +28,5 @@ def test_delays_double_to_the_maximum_and_start_over() -> None:
 @given(st.integers(1, 10**9), st.integers())
 def test_delay_stays_within_its_jitter(failures: int, seed: int) -> None:
     policy = BackoffPolicy(0.1, 2.0, 0.5)
-    whole = policy.delay_s(failures, Fixed(0.0))
-    assert 0.5 * whole <= policy.delay_s(failures, random.Random(seed)) <= whole <= 2.0
+    whole = policy.delay_s(failures, 0.0)
+    assert 0.5 * whole <= policy.delay_s(failures, random.Random(seed).random()) <= whole <= 2.0

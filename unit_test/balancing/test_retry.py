@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from typing import Any
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from libevrpc.balancing.balancers import P2cBalancer
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
+from libevrpc.balancing.retry import Retry, RetryBudget
+from libevrpc.client.retry_rules import Action, Failure, History, Terms, decide
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint
 
@@ -20,21 +21,14 @@ def failed(errno: int) -> RpcError:
     return RpcError.from_errno(errno, "x")
 
 
-def step(error: RpcError, **changes: Any) -> Retry | GiveUp:
-    usual: dict[str, Any] = {
-        "sent": True,
-        "idempotent": False,
-        "retries": 0,
-        "budget": RetryBudget(),
-        "rng": random.Random(1),
-        "now_s": 100.0,
-        "deadline_s": 105.0,
-    }
-    return RetryPolicy().next_step(error, **{**usual, **changes})
-
-
-def spent_budget() -> RetryBudget:
-    return RetryBudget(0.0)
+def step(
+    error: RpcError, sent: bool = True, retries: int = 0, now_s: float = 100.0, **given: bool
+) -> Retry | None:
+    """Return the retry that follows from an error, if any. The deadline is at 105 s."""
+    terms = Terms(SimpleNamespace(closed=False, retries_max=3), 105.0, 0.5, **given)
+    failure = Failure(error, Endpoint("a", 1), sent)
+    decision = decide(failure, History(counted=retries), terms, now_s)
+    return None if decision.action is Action.FAIL else Retry(decision.delay_s)
 
 
 def drawn(budget: RetryBudget, now_s: float) -> int:
@@ -61,20 +55,20 @@ def test_overload_is_tried_again_after_a_delay(errno: int, sent: bool) -> None:
     decided = step(failed(errno), sent=sent)
     assert isinstance(decided, Retry)
     assert 0.0 < decided.delay_s <= 0.005
-    assert step(failed(errno), sent=sent, budget=spent_budget()) == GiveUp("retry budget used up")
+    assert step(failed(errno), sent=sent, has_credit=False) is None
 
 
 @pytest.mark.parametrize("errno", [Errno.FAILED_SOCKET, Errno.EOF, 104, Errno.REJECTED])
 def test_broken_connection_repeats_only_idempotent_calls(errno: int) -> None:
-    assert isinstance(step(failed(errno)), GiveUp)
+    assert step(failed(errno)) is None
     assert step(failed(errno), idempotent=True) == Retry(0.0)
-    assert isinstance(step(failed(errno), idempotent=True, budget=spent_budget()), GiveUp)
+    assert step(failed(errno), idempotent=True, has_credit=False) is None
 
 
 @pytest.mark.parametrize("sent", [True, False])
 @pytest.mark.parametrize("errno", [Errno.TIMED_OUT, Errno.CANCELLED, 4004])
 def test_deadline_and_cancel_are_final(errno: int, sent: bool) -> None:
-    assert step(failed(errno), sent=sent, idempotent=True) == GiveUp("final")
+    assert step(failed(errno), sent=sent, idempotent=True) is None
 
 
 @pytest.mark.parametrize(
@@ -83,35 +77,28 @@ def test_deadline_and_cancel_are_final(errno: int, sent: bool) -> None:
      4000 + StatusCode.RESOURCE_EXHAUSTED],
 )  # fmt: skip
 def test_what_the_server_answered_is_final(errno: int) -> None:
-    assert step(failed(errno), idempotent=True) == GiveUp("final")
+    assert step(failed(errno), idempotent=True) is None
 
 
 def test_1011_of_version_0_1_0_is_final_since_the_call_was_executed() -> None:
     error = RpcError.from_errno(1011, "too many replies wait for the peer to read")
-    assert step(error, idempotent=True) == GiveUp("final")
+    assert step(error, idempotent=True) is None
 
 
 def test_request_that_could_not_be_built_is_final() -> None:
-    assert step(failed(Errno.BAD_REQUEST), sent=False, idempotent=True) == GiveUp("final")
+    assert step(failed(Errno.BAD_REQUEST), sent=False, idempotent=True) is None
 
 
 def test_retries_end_and_later_ones_wait() -> None:
     decided = [step(failed(111), sent=False, retries=n) for n in range(4)]
     assert decided[0] == Retry(0.0)
     assert all(isinstance(d, Retry) and 0.0 < d.delay_s <= 0.02 for d in decided[1:3])
-    assert decided[3] == GiveUp("retries used up")
+    assert decided[3] is None
 
 
 def test_no_retry_starts_past_the_deadline() -> None:
-    assert isinstance(step(failed(111), sent=False, now_s=105.0), GiveUp)
-    assert isinstance(step(failed(Errno.LIMIT), now_s=104.999), GiveUp)
-
-
-def test_never_executed_calls_go_on_without_credits_but_take_them() -> None:
-    assert step(failed(Errno.STOPPING), budget=spent_budget()) == Retry(0.0)
-    budget = RetryBudget()
-    step(failed(Errno.STOPPING), budget=budget)
-    assert drawn(budget, 100.0) == 99
+    assert step(failed(111), sent=False, now_s=105.0) is None
+    assert step(failed(Errno.LIMIT), now_s=104.999) is None
 
 
 def test_budget_is_a_share_of_the_calls_plus_a_few_per_second() -> None:
@@ -130,11 +117,10 @@ def test_with_a_share_of_zero_only_unexecuted_calls_are_retried() -> None:
     budget = RetryBudget(0.0)
     budget.called(100.0)
     assert drawn(budget, 100.0) == 0
-    refused = GiveUp("retry budget used up")
-    assert step(failed(Errno.LIMIT), budget=budget) == refused
-    assert step(failed(Errno.EOF), idempotent=True, budget=budget) == refused
-    assert step(failed(Errno.STOPPING), budget=budget) == Retry(0.0)
-    assert step(failed(111), sent=False, budget=budget) == Retry(0.0)
+    assert step(failed(Errno.LIMIT), has_credit=False) is None
+    assert step(failed(Errno.EOF), idempotent=True, has_credit=False) is None
+    assert step(failed(Errno.STOPPING), has_credit=False) == Retry(0.0)
+    assert step(failed(111), sent=False, has_credit=False) == Retry(0.0)
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.booleans()), max_size=200))
@@ -156,12 +142,12 @@ def down_at(host: str, now_s: float) -> bool:
     return first_s <= now_s < first_s + 2.0
 
 
-@pytest.mark.parametrize("budget", [RetryBudget(), spent_budget()])
+@pytest.mark.parametrize("budget", [RetryBudget(), RetryBudget(0.0)])
 def test_rolling_restart_of_three_servers_loses_no_call(budget: RetryBudget) -> None:
     rng = random.Random(3)
     balancer = P2cBalancer(rng)
     balancer.update(EndpointSet(tuple(Endpoint(host, 1) for host in "abc")))
-    policy, lost, retried = RetryPolicy(), 0, 0
+    lost, retried = 0, 0
     for number in range(20_000):
         now_s = number * 0.0005
         tried: list[Endpoint] = []
@@ -178,11 +164,9 @@ def test_rolling_restart_of_three_servers_loses_no_call(budget: RetryBudget) -> 
                 break
             tried.append(endpoint)
             errno = Errno.STOPPING if number % 2 else 111
-            decided = policy.next_step(
-                failed(errno), sent=errno == Errno.STOPPING, idempotent=False,
-                retries=len(tried) - 1, budget=budget, rng=rng, now_s=now_s, deadline_s=now_s + 5,
-            )  # fmt: skip
-            if isinstance(decided, GiveUp):
+            sent, has_credit = errno == Errno.STOPPING, budget.try_draw(now_s)
+            decided = step(failed(errno), sent, len(tried) - 1, now_s, has_credit=has_credit)
+            if decided is None:
                 lost += 1
                 break
             retried += 1

@@ -16,10 +16,9 @@ from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.hangs import HangDetector
 from libevrpc.balancing.outliers import FAILED, Outliers
 from libevrpc.balancing.overload import HostQueues
-from libevrpc.balancing.retry import FailureKind, Retry, RetryBudget, RetryPolicy, kind_of
+from libevrpc.balancing.retry import FailureKind, RetryBudget, kind_of
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.config.settings import AgentSettings
-from libevrpc.errors import Errno
 
 
 def balancer_of(*weights):
@@ -201,21 +200,6 @@ def test_an_idle_host_that_has_left_gets_no_turn():
 def test_the_error_rate_counts_from_the_twentieth_call():
     breaker = Breaker(BreakerPolicy(failures_max=99))
     assert [breaker.result(False, 0.0) for _ in range(20)] == [False] * 19 + [True]
-
-
-@pytest.mark.parametrize(("retries", "delay_s"), [(0, 0.005), (1, 0.01), (2, 0.02), (6, 0.2)])
-def test_the_delay_of_a_retry_doubles_from_5_to_200_ms(retries, delay_s):
-    step = RetryPolicy(retries_max=9).next_step(
-        RpcError.from_errno(Errno.LIMIT, "busy"),
-        sent=True,
-        idempotent=False,
-        retries=retries,
-        budget=RetryBudget(),
-        rng=SimpleNamespace(random=lambda: 0.0),
-        now_s=0.0,
-        deadline_s=1.0,
-    )
-    assert step == Retry(delay_s)
 
 
 def test_a_slot_table_has_at_most_16384_members():

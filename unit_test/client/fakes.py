@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 from libevrpc.balancing.balancers import balancer_named
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.balancing.retry import RetryBudget, RetryPolicy
+from libevrpc.balancing.retry import RetryBudget
 from libevrpc.call.interception import Chain
 from libevrpc.channel.pending import CallFailure
 from libevrpc.client.method import object_method
@@ -152,7 +152,7 @@ class Rig:
         budget = RetryBudget(1.0)
         self.budget = SimpleNamespace(called=budget.called, try_draw=budget.try_draw)
         self.router = Router(
-            "Foo", self.balancer, self.budget, RetryPolicy(retries_max), Random(1), self.loop,
+            "Foo", self.balancer, self.budget, retries_max, Random(1), self.loop,
             self._open_channel, RetryBudget(1.0, 0.0), self.clock,
         )  # fmt: skip
         self.list(*servers, cached=cached)

@@ -13,7 +13,7 @@ from libevrpc.balancing.retry import Retry
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.client import attempts as module
 from libevrpc.client.attempts import Attempts, Wait
-from libevrpc.client.status_retries import StatusRetries
+from libevrpc.client.status_retries import RetryThrottle, StatusRetries
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.protocols.engine import NOT_SERVED_MARK
@@ -85,10 +85,10 @@ class Play(Rig):
         """Let busy servers refuse the call until it fails, and return how often it was retried."""
         return next(count for count in range(10) if type(self.end(BUSY)) is RpcError)
 
-    def retry_on(self, reply):
+    def retry_on(self, reply, throttle=None):
         """Give the method a policy of two retries, after 1 s and 2 s."""
         codes = frozenset({RpcError.from_errno(reply.error_code, "").code})
-        policy = StatusRetries(codes, 2, 1.0, 2.0, 60.0)
+        policy = StatusRetries(codes, 2, 1.0, 2.0, 60.0, throttle)
         self.options.spec = replace(self.options.spec, status_retries=policy)
         return self
 
@@ -117,6 +117,30 @@ def test_a_reply_ends_the_call_with_the_given_times():
     assert play.attempts.finish(SEVEN, START_S + 0.25) == 7
     assert (play.controller.latency_s, play.controller.retries) == (0.25, 0)
     assert (play.controller.peer, play.in_flight) == (play.servers[0].address, 0)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "granted", "step"),
+    [(BUSY, True, Retry), (BUSY, False, RpcError), (UNSENT, True, Retry), (UNSENT, False, Retry)],
+)
+def test_a_retry_asks_for_one_credit_which_only_an_unexecuted_call_may_lack(outcome, granted, step):
+    play = Play()
+    play.budget.try_draw = Mock(return_value=granted)
+    assert type(play.end(outcome)) is step
+    play.budget.try_draw.assert_called_once_with(START_S)
+
+
+def test_a_call_without_a_credit_is_left_to_its_status_retries_and_their_throttle():
+    play = Play().retry_on(BUSY, RetryThrottle(4, 0.1))
+    play.budget.try_draw = lambda now_s: False
+    assert play.end(BUSY) == Retry(1.0)
+    assert play.end(BUSY).text == "busy"
+
+
+def test_a_throttle_counts_a_failure_that_cannot_be_retried():
+    play = Play().retry_on(RAISED, RetryThrottle(6, 0.1))
+    steps = [play.end(RAISED), play.end(RAISED, has_headers=True), play.end(RAISED)]
+    assert [type(each) for each in steps] == [Retry, RpcError, RpcError]
 
 
 def test_each_retry_goes_to_another_server_with_the_time_that_is_left():

@@ -199,7 +199,7 @@ def test_servers_come_and_go_with_the_registry() -> None:
 
     from libevrpc.balancing.balancers import balancer_named
     from libevrpc.balancing.endpoints import EndpointSet
-    from libevrpc.balancing.retry import RetryBudget, RetryPolicy
+    from libevrpc.balancing.retry import RetryBudget
     from libevrpc.client.router import Router
     from libevrpc.net.addresses import Endpoint
     from libevrpc.net.background_loop import acquire_loop, release_loop
@@ -222,9 +222,7 @@ def test_servers_come_and_go_with_the_registry() -> None:
             retired.append(text)
 
     rng = Random(1)
-    router = Router(
-        "x.Y", balancer_named("p2c", rng), RetryBudget(), RetryPolicy(), rng, loop, Channel
-    )  # type: ignore[arg-type]
+    router = Router("x.Y", balancer_named("p2c", rng), RetryBudget(), 3, rng, loop, Channel)  # type: ignore[arg-type]
     notified: list[int] = []
     router.call_when(router.has_endpoints, lambda: notified.append(1))
     assert router.pick(None, (), 0.0) is None

@@ -10,7 +10,7 @@ from libevrpc.balancing.balancers import BALANCERS, balancer_named
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.outliers import FAILED
-from libevrpc.balancing.retry import RetryBudget, RetryPolicy
+from libevrpc.balancing.retry import RetryBudget
 from libevrpc.channel.pending import CallFailure
 from libevrpc.client.router import Router
 from libevrpc.errors import Errno
@@ -26,7 +26,7 @@ def routed(name="round_robin"):
     balancer = balancer_named(name, Random(1))
     balancer.eject_outliers()
     loop = SimpleNamespace(post=lambda job: None)
-    router = Router("Foo", balancer, RetryBudget(), RetryPolicy(), Random(1), loop, None)
+    router = Router("Foo", balancer, RetryBudget(), 3, Random(1), loop, None)
     router.update(EndpointSet(SERVERS))
     return router, balancer, balancer.states()[0]
 

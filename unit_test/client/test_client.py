@@ -5,10 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from libevrpc import RpcClient, RpcError, UsageError
-from libevrpc.balancing.retry import Retry
+from libevrpc import RpcClient, UsageError
 from libevrpc.client import client as module
-from libevrpc.errors import Errno
 from unit_test.support.rpc import ECHO, request
 
 pytestmark = pytest.mark.virtual
@@ -102,13 +100,11 @@ def test_hedges_are_a_percentage_of_the_calls_and_one_more():
 
 
 def test_retries_are_a_percentage_of_the_calls_and_a_hundred_more():
-    busy = RpcError.from_errno(Errno.LIMIT, "busy")
-    given = {"sent": True, "idempotent": False, "retries": 0, "now_s": 10.0, "deadline_s": 20.0}
     with RpcClient(TARGET, retry_budget_percent=25) as client:
         router = client.route("Foo").router
         for _ in range(8):
             router.pick(None, (), 10.0)
-        assert sum(type(router.next_step(busy, **given)) is Retry for _ in range(120)) == 102
+        assert sum(router.take_credit(10.0) for _ in range(120)) == 102
 
 
 def test_the_router_reaches_its_registry_until_the_close(client, monkeypatch):

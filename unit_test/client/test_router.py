@@ -15,7 +15,7 @@ from libevrpc import RpcError, StatusCode
 from libevrpc.balancing.balancers import RandomBalancer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.outliers import FAILED
-from libevrpc.balancing.retry import RetryBudget, RetryPolicy
+from libevrpc.balancing.retry import RetryBudget
 from libevrpc.client.router import Router
 from unit_test.client.fakes import (
     ONE,
@@ -44,7 +44,7 @@ def balancer() -> RandomBalancer:
 def router(balancer: RandomBalancer) -> Router:
     loop: Any = SimpleNamespace(post=lambda job: None)  # nothing is probed
     channels: Any = SimpleNamespace
-    made = Router("x.Y", balancer, RetryBudget(), RetryPolicy(), Random(1), loop, channels)
+    made = Router("x.Y", balancer, RetryBudget(), 3, Random(1), loop, channels)
     made.update(EndpointSet((ONE, TWO)))
     return made
 
@@ -95,7 +95,7 @@ def test_the_budget_gets_each_first_try_once_within_a_second():
         rig.router.pick(None, (ONE,), now_s)
         seen.append(earned(rig))
     assert seen == [0, 0, 2, 2, 4]
-    rig.router.next_step(GONE, sent=True, idempotent=True, retries=0, now_s=12.0, deadline_s=20.0)
+    rig.router.take_credit(12.0)
     assert earned(rig) == 5
 
 
@@ -243,7 +243,7 @@ def test_closing_ends_each_wait_for_good(event):
     assert getattr(rig.router, event).is_set()
 
 
-def test_a_closed_router_has_no_servers_and_retries_nothing():
+def test_a_closed_router_has_no_servers():
     router = Rig((ONE,), cached=True).router
     router.close("bye")
     assert router.endpoints() == ()
@@ -252,8 +252,6 @@ def test_a_closed_router_has_no_servers_and_retries_nothing():
         router.pick(None, (), 10.0)
     with pytest.raises(RpcError, match="client is closed"):
         router.pick_only(ONE, 10.0)
-    step = router.next_step(GONE, sent=False, idempotent=True, retries=0, now_s=1, deadline_s=9)
-    assert step.reason == "client is closed"
 
 
 @pytest.mark.parametrize("hook", ["registry_error", "refresh", "on_change"])

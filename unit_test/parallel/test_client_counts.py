@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from libevrpc import RpcClient
 from libevrpc.balancing.balancers import RandomBalancer
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.balancing.retry import RetryPolicy
+from libevrpc.balancing.retry import RetryBudget
 from libevrpc.call.nested import Dependency
 from libevrpc.channel.closing import deliver
 from libevrpc.client.router import Router
@@ -48,11 +48,18 @@ def test_the_retry_budget_gets_each_call_once():
     credited = []
     budget = SimpleNamespace(called=lambda now_s, calls: credited.append(calls))
     rng, open_channel = Random(1), lambda endpoint: SimpleNamespace()
-    router = Router("x.Y", RandomBalancer(rng), budget, RetryPolicy(), rng, None, open_channel)
+    router = Router("x.Y", RandomBalancer(rng), budget, 3, rng, None, open_channel)
     router.update(EndpointSet((Endpoint("peer", 1),)))
     on_threads(lambda: router.pick(None, (), 0.0))
     router.credit_calls(1.0)
     assert credited == [TOTAL]
+
+
+def test_each_credit_of_the_retry_budget_is_taken_once():
+    budget, rng = RetryBudget(1.0, 0.0), Random(1)
+    budget.called(0.0, TOTAL // 2)
+    router = Router("x.Y", RandomBalancer(rng), budget, 3, rng, None, None)
+    assert sum(on_threads(lambda: router.take_credit(0.0))) == TOTAL // 2
 
 
 def test_a_throttle_allows_retries_for_exactly_half_of_its_tokens():
