@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from math import inf
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from libevrpc import aio
 from libevrpc.call.interception import Call, Interceptor, converter
@@ -31,10 +31,15 @@ from libevrpc.server.parts import ServerParts
 from libevrpc.server.server import RpcServer, parts_of
 from libevrpc.server.services.methods import MethodEntry
 
+if TYPE_CHECKING:
+    from libevrpc.server.arguments import ServeKeywords
+
 __all__ = ["Controller", "Faults", "Served", "serve"]
 
 
-def serve(*services: object, interceptors: Iterable[Interceptor] = (), **settings: Any) -> Served:
+def serve(
+    *services: object, interceptors: Iterable[Interceptor] = (), **settings: Unpack[ServeKeywords]
+) -> Served:
     """Return a server on a free loopback port and its clients, for `with` or `async with`.
 
     The variables of settings and `LIBEVRPC_CONFIG` are ignored, so they cannot make a test join a
@@ -52,7 +57,8 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
     defaults = _defaults_of(ServerSettings, usual | deciding)
     for name in ("half_request_timeout_s", "handshake_timeout_s"):
         del defaults[name]  # if given, they limit the total time
-    server = RpcServer(interceptors=interceptors, **(defaults | settings))
+    defaults.update(settings)
+    server = RpcServer(interceptors=interceptors, **defaults)
     for each in services:
         if isinstance(each, tuple) and isinstance(each[-1], type):
             server.add_object(*each)
@@ -100,7 +106,7 @@ class Served:
 
     def _disconnect(self) -> None:
         self.client.close()
-        self.async_client.close_routes()  # there may be no asyncio loop
+        self.async_client._close_routes_()  # there may be no asyncio loop
 
     def __enter__(self) -> Self:
         self.server.start()
@@ -173,11 +179,8 @@ class Faults:
         self._on_add()
         self._faults.append(_Fault(kind, method, times, value))
 
-    def take(self, kind: str, service: str, method: str) -> Any:
-        """Use up a fault of this kind for a request; return its value, or None if it has none.
-
-        Not for users.
-        """
+    def _take_(self, kind: str, service: str, method: str) -> Any:
+        """Use up a fault of this kind for a request; return its value, or None if it has none."""
         with self._lock:
             for each in self._faults:
                 if (
@@ -212,10 +215,10 @@ class _FaultInjector:
                     policy.update_shortcut(entry)
 
     def _refusal(self, entry: MethodEntry, close: Callable[[str], None]) -> RpcError | None:
-        if self.faults.take("drop", entry.service, entry.method):
+        if self.faults._take_("drop", entry.service, entry.method):
             close("dropped by the test")
             return RpcError.from_errno(Errno.FAILED_SOCKET, "dropped by the test")
-        code = self.faults.take("refuse", entry.service, entry.method)
+        code = self.faults._take_("refuse", entry.service, entry.method)
         if code is None:
             return None
         errno = STATUS_ERRNO_BASE + code if code is StatusCode.UNKNOWN else None  # else INTERNAL's
@@ -227,7 +230,7 @@ class _Delay:
 
     def __init__(self, call: Call, faults: Faults) -> None:
         self._call = call
-        self._seconds = faults.take("delay", call.service, call.method)
+        self._seconds = faults._take_("delay", call.service, call.method)
 
     def __enter__(self) -> None:
         if self._seconds:
@@ -283,7 +286,7 @@ class Controller(ServerController):
     def cancel(self) -> None:
         """Cancel the call, as its caller would, and run the callbacks of `add_callback`."""
         self._local.cancelled = True
-        self.run_cancel_hooks()
+        self._run_cancel_hooks_()
         self._local.run_end_hooks()
 
     def stop_server(self) -> None:

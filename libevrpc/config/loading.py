@@ -15,7 +15,7 @@ import os
 import re
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING, Any, TypeVar, cast, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, get_origin, get_type_hints
 
 from libevrpc import compat
 from libevrpc.config.base import Settings, rules_of
@@ -98,7 +98,7 @@ def load_settings(
 @lru_cache(_SETTINGS_KEPT_MAX)
 def _made(kind: type[Settings], values: Pairs, places: Pairs) -> Settings:
     given = dict(values)
-    return kind(**_edition_defaults(kind, given) | given).note_origins(given, dict(places))
+    return kind(**_edition_defaults(kind, given) | given)._note_origins_(given, dict(places))
 
 
 def _edition_defaults(kind: type[Settings], given: Mapping[str, Any]) -> dict[str, Any]:
@@ -146,8 +146,14 @@ def parse_value(kind: type[Settings], name: str, text: str) -> object:
     return value
 
 
-_types_of: Callable[[type], Mapping[str, object]] = cache(get_type_hints)
-"""Returns the type of each setting. Evaluating the annotations takes milliseconds."""
+def _read_types(kind: type) -> Mapping[str, object]:
+    """Return the class of each setting's values."""
+    hints = get_type_hints(kind)
+    return {name: str if get_origin(hint) is Literal else hint for name, hint in hints.items()}
+
+
+_types_of: Callable[[type], Mapping[str, object]] = cache(_read_types)
+"""Evaluating the annotations takes milliseconds."""
 
 
 def _in_home(name: str, value: str) -> str:
@@ -265,14 +271,14 @@ def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySetti
     """
     given = _from_arguments(type(settings), arguments)
     places = {name: place for name, place in settings.places().items() if name not in given}
-    names = settings.given_names().union(given)
+    names = settings._given_names_().union(given)
     copy = _replaced(settings, tuple(given.items()), names, tuple(places.items()))
     return cast(AnySettings, copy)
 
 
 @lru_cache(_SETTINGS_KEPT_MAX)
 def _replaced(settings: Settings, values: Pairs, names: frozenset[str], places: Pairs) -> Settings:
-    return dataclasses.replace(settings, **dict(values)).note_origins(names, dict(places))
+    return dataclasses.replace(settings, **dict(values))._note_origins_(names, dict(places))
 
 
 def _from_environ(kind: type[Settings], environ: Mapping[str, str]) -> dict[str, object]:

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Unpack
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.client_settings import ClientSettings
@@ -27,6 +27,9 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import Module, Route
 from libevrpc.registry.targets import parse_targets
+
+if TYPE_CHECKING:
+    from libevrpc.gen.arguments import RoutesArguments
 
 log = get_logger(__name__)
 
@@ -54,12 +57,19 @@ class RouteService(Service):
         config: the path of an ini file. `config/routes.ini` lists every setting.
         **settings: any other setting of that file.
 
+    Attributes:
+        settings: the settings in effect.
+
     Raises:
         ConfigError: a setting is invalid, or a library is missing.
     """
 
     def __init__(
-        self, listen: str | None = None, *, config: str | Path | None = None, **settings: Any
+        self,
+        listen: str | None = None,
+        *,
+        config: str | Path | None = None,
+        **settings: Unpack[RoutesArguments],
     ) -> None:
         super().__init__()
         arguments = {"listen": listen, **settings}
@@ -94,8 +104,8 @@ class RouteService(Service):
         modules = set[Module]().union(*self._tables.values())
         return self._server.statistics() + Counter(modules=len(modules))
 
-    def open_resources(self, resources: ExitStack) -> None:
-        """See `Service`. Not for users."""
+    def _open_resources_(self, resources: ExitStack) -> None:
+        """See `Service`."""
         resources.callback(self._database.close)
         start_thread(resources, "libevrpc-routes-sql", self._follow_database)
         for name, registry in self._registries.items():
@@ -114,7 +124,7 @@ class RouteService(Service):
     def _follow_database(self) -> None:
         loaded: tuple[object, int] | None = None
         reload_at_s, bad_rows, failing = 0.0, 0, False
-        while not self.stop_begun.is_set():
+        while not self._stop_begun_.is_set():
             began_s = monotonic_s()
             try:
                 stamp = self._database.stamp()
@@ -139,7 +149,7 @@ class RouteService(Service):
                 if not failing:
                     log.warning("%s; serving the last known routes", exc.text)
                 failing = True
-            self.stop_begun.wait(began_s + self.settings.poll_s - monotonic_s())
+            self._stop_begun_.wait(began_s + self.settings.poll_s - monotonic_s())
 
     def _load_changed(self, after_id: int) -> None:
         """Publish the modules in RouteChange first: a large table takes long to load."""
@@ -178,7 +188,7 @@ class RouteService(Service):
 
     def _follow_registry(self, name: str) -> None:
         reload_at_s = 0.0
-        while not self.stop_begun.wait(REGISTRY_CHECK_S):
+        while not self._stop_begun_.wait(REGISTRY_CHECK_S):
             if due := monotonic_s() >= reload_at_s:
                 reload_at_s = monotonic_s() + self.settings.reload_s
             table = self._registries[name].routes(resolve_again=due)

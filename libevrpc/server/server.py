@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
+from os import PathLike
 from typing import TYPE_CHECKING, Self, Unpack
 
 from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc import gil
+from libevrpc.aliases import also_named
 from libevrpc.call.interception import Interceptor
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.server_settings import ServerSettings
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
+@also_named("part_factories")
 class RpcServer:
     """Serves typed services, protobuf services and plain objects.
 
@@ -82,7 +84,7 @@ class RpcServer:
         registry: str | Sequence[str] | None = None,
         advertise: str | None = None,
         processes: int | None = None,
-        config: str | Path | None = None,
+        config: str | PathLike[str] | None = None,
         interceptors: Iterable[Interceptor] = (),
         ssl_context: ssl.SSLContext | None = None,
         ready_check: ReadyCheck | None = None,
@@ -106,11 +108,11 @@ class RpcServer:
             self.settings = adjusted(self.settings, {"tls": "required"})
         hooks = Hooks(owners_of_server(lifespan, on_start, on_stop))
         self._parts = ServerParts(
-            self, self.part_factories(), interceptors, ssl_context, ready_check, hooks
+            self, self._part_factories_(), interceptors, ssl_context, ready_check, hooks
         )
 
-    def part_factories(self) -> PartFactories:
-        """Return the functions that make this server's TLS, ports and adapters. Not for users."""
+    def _part_factories_(self) -> PartFactories:
+        """Return the functions that make this server's TLS, ports and adapters."""
         return PartFactories()
 
     # -- services -----------------------------------------------------------------------
@@ -286,11 +288,8 @@ class RpcServer:
         if gil.was_turned_on():
             log.warning(gil.TURNED_ON)
 
-    def after_fork(self) -> None:
-        """Leave the server to the parent process. In a forked child, where it counts as stopped.
-
-        Not for users.
-        """
+    def _after_fork_(self) -> None:
+        """Leave the server to the parent process. In a forked child, where it counts as stopped."""
         self._parts.lifecycle.after_fork()
 
     def wait(self, timeout_s: float | None = None) -> bool:

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from libevrpc.config.settings import KINDS, rules_of
+from libevrpc.config.base import rules_of
+from libevrpc.config.kinds import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 SHIPPED = ("libevrpc", "center")
@@ -80,7 +81,8 @@ class Text:
 
 def pages() -> Iterator[Text]:
     """Yield the hand-written pages."""
-    for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("samples/*/*.md")):
+    below = (path for folder in ("docs", *SOURCES) for path in (ROOT / folder).rglob("*.md"))
+    for path in (*ROOT.glob("*.md"), *(path for path in below if path.parent.name[0] != ".")):
         yield Text(path, 1, path.read_text())
 
 

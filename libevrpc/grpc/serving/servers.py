@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 from concurrent.futures import Executor
-from typing import Any
+from typing import TYPE_CHECKING, Any, Unpack
 
 import grpc
 
@@ -14,15 +14,18 @@ from libevrpc.grpc.installation import warn_of_skipped_agents
 from libevrpc.grpc.options import Options
 from libevrpc.grpc.serving.host import Host, ServerBase
 
+if TYPE_CHECKING:
+    from libevrpc.server.arguments import ServerKeywords
+
 
 class Server(ServerBase, grpc.Server):
     """Implements `grpc.Server` on top of an `RpcServer`. It is thread-safe once it has started."""
 
     def start(self) -> None:
         """Start serving; raise ValueError the second time."""
-        if self.rpc_host.started:
+        if self._rpc_host_.started:
             raise ValueError("the server was started before")
-        self.rpc_host.start()
+        self._rpc_host_.start()
 
     def stop(self, grace: float | None) -> threading.Event:
         """Refuse new calls, and cancel the running ones after `grace` seconds.
@@ -31,14 +34,14 @@ class Server(ServerBase, grpc.Server):
         shorten the grace period. The event that it returns is set when the server has stopped.
         """
         if grace is None:
-            return self.rpc_host.stop_now()
-        stopped = self.rpc_host.begin_stop(grace)
-        self.rpc_host.wait_until_refusing()
+            return self._rpc_host_.stop_now()
+        stopped = self._rpc_host_.begin_stop(grace)
+        self._rpc_host_.wait_until_refusing()
         return stopped
 
     def wait_for_termination(self, timeout: float | None = None) -> bool:
         """Block until the server has stopped; return True if `timeout` expires first."""
-        return not self.rpc_host.wait(timeout)
+        return not self._rpc_host_.wait(timeout)
 
 
 def server(
@@ -49,7 +52,7 @@ def server(
     maximum_concurrent_rpcs: int | None = None,
     compression: grpc.Compression | None = None,
     xds: bool = False,
-    **settings: Any,
+    **settings: Unpack[ServerKeywords],
 ) -> Server:
     """Return a server with the interface of `grpc.Server`.
 
