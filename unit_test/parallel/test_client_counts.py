@@ -26,22 +26,10 @@ from libevrpc.net.addresses import Endpoint
 from libevrpc.net.transport import Transport
 from libevrpc.tinyrpc import MultiServersDiscovery, RoundRobinSelect
 from unit_test.support.rpc import WAIT_S
+from unit_test.support.threads import THREADS, on_threads
 
-THREADS = 4
 STEPS = 20_000
 TOTAL = THREADS * STEPS
-
-
-def on_threads(step):
-    """Run a step `STEPS` times on each thread, and return all results."""
-    barrier = threading.Barrier(THREADS)
-
-    def work(_):
-        barrier.wait(WAIT_S)
-        return [step() for _ in range(STEPS)]
-
-    with ThreadPoolExecutor(THREADS) as pool:
-        return [each for results in pool.map(work, range(THREADS)) for each in results]
 
 
 def test_the_retry_budget_gets_each_call_once():
@@ -50,32 +38,32 @@ def test_the_retry_budget_gets_each_call_once():
     rng, open_channel = Random(1), lambda endpoint: SimpleNamespace()
     router = Router("x.Y", RandomBalancer(rng), budget, RetryPolicy(), rng, None, open_channel)
     router.update(EndpointSet((Endpoint("peer", 1),)))
-    on_threads(lambda: router.pick(None, (), 0.0))
+    on_threads(lambda _: router.pick(None, (), 0.0), STEPS)
     router.credit_calls(1.0)
     assert credited == [TOTAL]
 
 
 def test_a_throttle_allows_retries_for_exactly_half_of_its_tokens():
     throttle = RetryThrottle(TOTAL, 0.1)
-    assert sum(on_threads(throttle.count_failure)) == TOTAL // 2 - 1
+    assert sum(on_threads(lambda _: throttle.count_failure(), STEPS)) == TOTAL // 2 - 1
 
 
 def test_each_oneway_call_of_a_handler_is_counted():
     dependency = Dependency()
-    on_threads(dependency.add_untimed)
+    on_threads(lambda _: dependency.add_untimed(), STEPS)
     assert dependency.untimed == TOTAL
 
 
 def test_the_servers_of_a_discovery_get_equal_turns():
     discovery = MultiServersDiscovery(f"tcp@peer:{port}" for port in range(1, 101))
-    turns = Counter(on_threads(lambda: discovery.Get(RoundRobinSelect)))
+    turns = Counter(on_threads(lambda _: discovery.Get(RoundRobinSelect), STEPS))
     assert set(turns.values()) == {TOTAL // 100}
 
 
 def test_each_lost_line_of_the_log_is_counted():
     record = logging.makeLogRecord({})
     with closing(LogQueue(lines_max=0)) as queue:
-        on_threads(lambda: queue.emit(record))
+        on_threads(lambda _: queue.emit(record), STEPS)
         assert queue.lost == TOTAL
 
 

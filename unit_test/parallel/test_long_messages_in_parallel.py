@@ -3,9 +3,7 @@
 import gc
 import socket
 import sys
-import threading
 from collections import deque
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -13,37 +11,25 @@ from libevrpc.encoding.buffers import SHARED_BYTES_MIN, new_buffer, place_in
 from libevrpc.net import pieces
 from libevrpc.net.pieces import Pieces, is_borrowed, move_parts, slice_of
 from libevrpc.net.transport import Transport
-from unit_test.support.rpc import WAIT_S
+from unit_test.support.threads import on_threads
 
-THREADS = 4
 STEPS = 25_000
 
 
-def on_threads(step):
-    """Run a step `STEPS` times on each thread, and return its distinct results."""
-    barrier = threading.Barrier(THREADS)
-
-    def work(_):
-        barrier.wait(WAIT_S)
-        return {step() for _ in range(STEPS)}
-
-    with ThreadPoolExecutor(THREADS) as pool:
-        return set().union(*pool.map(work, range(THREADS)))
-
-
 def test_threads_cut_the_parts_of_one_message():
-    def first_bytes():
+    def first_bytes(_):
         taken = []
         move_parts(deque(rest), 2, taken)
         return b"".join(taken)
 
     rest = deque([memoryview(b"abcdef")])
     move_parts(rest, 1, [])
-    assert on_threads(first_bytes) == {b"bc"}
+    assert set(on_threads(first_bytes, STEPS)) == {b"bc"}
 
 
 def test_threads_begin_long_messages_on_different_connections():
-    assert on_threads(lambda: place_in(new_buffer(2 * SHARED_BYTES_MIN, False), 1)) == {None}
+    places = on_threads(lambda _: place_in(new_buffer(2 * SHARED_BYTES_MIN, False), 1), STEPS)
+    assert set(places) == {None}
 
 
 def test_the_thread_that_reads_into_a_place_releases_it():

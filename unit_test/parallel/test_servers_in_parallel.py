@@ -9,7 +9,6 @@ import sys
 import sysconfig
 import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -23,15 +22,10 @@ from libevrpc.server.executors.coroutines import CoroutineRunner
 from libevrpc.server.monitoring.stacks import task_stacks, thread_stacks
 from libevrpc.server.server import parts_of
 from unit_test.support.rpc import ECHO, WAIT_S, Raw, body, wait_until
+from unit_test.support.threads import THREADS, on_threads
 
 pytestmark = pytest.mark.live
 free_threaded = pytest.mark.skipif(not gil.IS_FREE_THREADED, reason="it needs Python without GIL")
-THREADS = 4
-
-
-def on_threads(work):
-    with ThreadPoolExecutor(THREADS) as pool:
-        return list(pool.map(work, range(THREADS)))
 
 
 # -- counts ---------------------------------------------------------------------------------
