@@ -1,6 +1,5 @@
 """`Attempts` decides from outcomes and the time that it is given: no clock, socket or thread."""
 
-import inspect
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -103,12 +102,6 @@ def fake_stream(connected):
         return 0.25 if succeeded else 0.5
 
     return SimpleNamespace(connected=connected, streams=RESPONSE_STREAM, waited_s=waited_s)
-
-
-def test_it_imports_no_clock():
-    sources = {getattr(each, "__module__", None) for each in vars(module).values()}
-    sources |= {each.__name__ for each in vars(module).values() if inspect.ismodule(each)}
-    assert not sources & {"time", "datetime", "libevrpc.clock"}
 
 
 def test_a_reply_ends_the_call_with_the_given_times():

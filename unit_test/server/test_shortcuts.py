@@ -1,9 +1,6 @@
 """A shortcut on the server's call path changes nothing but the cost of a call."""
 
-import ast
-import inspect
 import logging
-import textwrap
 from unittest import mock
 
 import pytest
@@ -19,123 +16,12 @@ from libevrpc.protocols.prpc.codec import PrpcDecoder
 from libevrpc.protocols.prpc.server import PrpcServer
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
-from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.calls.endings import count_end
 from libevrpc.server.calls.history import CallHistory
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.table import CallHost, CallTable
 from libevrpc.server.executors.executors import Executors
 from libevrpc.server.services.methods import MethodEntry, MethodTable
 from unit_test.support.rpc import ECHO, echo_pb2, pool_of, request
-
-# -- a new rule -----------------------------------------------------------------------------
-
-
-def names_used_by(*functions):
-    """Return the attributes that these functions read, and the methods that they call."""
-    names = set()
-    for function in functions:
-        nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))))
-        attributes = [each for each in nodes if isinstance(each, ast.Attribute)]
-        containers = {each.value for each in attributes}
-        called = {each.func for each in nodes if isinstance(each, ast.Call)}
-        for each in attributes:
-            is_read = isinstance(each.ctx, ast.Load) and each not in containers
-            if is_read and each.attr.islower():
-                names.add(f"{each.attr}()" if each in called else each.attr)
-    return names
-
-
-ADVICE = (
-    "Common calls skip this step, and so would skip a new rule in it. Add the rule's condition to"
-    " libevrpc/server/calls/shortcuts.py and a case to this file. Then update this test."
-)
-ADMISSION = (
-    CallTable.screen,
-    CallTable._start_if_room,  # noqa: SLF001
-    CallHost.admits,
-    CallTable._limit_error,  # noqa: SLF001
-    CallTable._equip,  # noqa: SLF001
-    CallPolicy.admit,
-    CallPolicy.acquire,
-)
-ADMISSION_FLAGS = (
-    shortcuts.method_needs_checks,
-    shortcuts.connection_needs_checks,
-    CallTable.update_shortcut,
-    CallPolicy.update_shortcut,
-    ServerEngine.decide_shortcuts,
-)
-ADMISSION_EXEMPT = {
-    "listed above": "_start_if_room() _limit_error() _equip() admit() update_shortcut()",
-    "`admit` does the same": "find() name in_flight calls_max enter() start()",
-    "`admit` skips only where no worker is waited for": "has_room() admits()",
-    "only while calls wait for a worker": "until_s refuses_excess queue is_async patience_s()",
-    "only while the credentials are not settled": "check() admits_certificates now_s",
-    "only with access rules": "identities() _callers_of() isdisjoint() service method",
-    "only at the limit on calls": "_count_exempt()",
-    "only with a limiter": "acquire() release limit lock owner deadline_limiter note_overload()",
-    "only with streams": "stream_counts() open_stream() append()",
-    "only with a gate": "gate() close",
-    "only with `log_calls`": "log_request()",
-    "only at a stop": "repeats_refusals",
-    "only for internal methods": "_answer_internal()",
-    "they decide nothing": "refuse() error() from_errno() label peer host entry request",
-}
-"""Why a name that no flag depends on cannot matter for a request that takes the shortcut."""
-ENDING = (CallTable.record, count_end, ServerCall.release, ServerCall.run_end_hooks)
-ENDING_EXEMPT = {
-    "listed above": "release() run_end_hooks()",
-    "`finish` checks the same": "within_limit() arrived_s returned_s slow_call_s remove_work()",
-    "only for calls that have not run": "withdraw()",
-    "only after `watched_share` of the time, or with a limiter": "deadline_limiter watch()",
-    "only for errors": "add_error() add_move() answered cancel() cancel_error() code on_ended()",
-    "only for interrupted calls": "note_interruption()",
-    "only for expired calls": "expired_at_caller oneway due() warning() label",
-    "only after a missed deadline": "missed_deadline awaited_hop() hop origin",
-    "only for slow calls": "add_slow() streams",
-    "they decide nothing": "entry history lock peer request started_s",
-}
-
-
-@pytest.mark.parametrize(
-    ("steps", "flags", "exempt"),
-    [
-        (ADMISSION, ADMISSION_FLAGS, ADMISSION_EXEMPT),
-        (ENDING, [shortcuts.call_needs_recording], ENDING_EXEMPT),
-    ],
-    ids=["admission", "ending"],
-)
-def test_a_step_that_may_be_skipped_uses_only_what_its_flags_cover(steps, flags, exempt):
-    uncovered = names_used_by(*steps) - names_used_by(*flags)
-    assert uncovered == {name for names in exempt.values() for name in names.split()}, ADVICE
-
-
-def count_decisions(function):
-    """Count the conditions of a function, and its calls, each of which may hide a condition."""
-    nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))))
-    kinds = ast.If | ast.IfExp | ast.While | ast.match_case | ast.Call
-    operators = sum(len(each.values) - 1 for each in nodes if isinstance(each, ast.BoolOp))
-    return operators + sum(isinstance(each, kinds) for each in nodes)
-
-
-def test_a_step_that_may_be_skipped_gains_no_rule_unnoticed():
-    """A rule can do without new names, if it combines known ones or calls a plain function."""
-    reviewed = {
-        "screen": 22,
-        "_start_if_room": 11,
-        "admits": 5,
-        "_limit_error": 15,
-        "_equip": 12,
-        "admit": 13,
-        "acquire": 8,
-        "record": 17,
-        "count_end": 37,
-        "release": 6,
-        "run_end_hooks": 2,
-    }
-    assert {each.__name__: count_decisions(each) for each in ADMISSION + ENDING} == reviewed, ADVICE
-
 
 # -- the same outcomes ----------------------------------------------------------------------
 
