@@ -14,6 +14,7 @@ from launch.process import PORTS, shuffled_share
 from unit_test.support import loopback as guard
 from unit_test.support.leak import files_left_open, leaked_files, leaked_threads, open_files
 from unit_test.support.net import dead_address, free_ports
+from unit_test.support.threads import once_inside
 
 
 def test_a_thread_left_behind_is_named() -> None:
@@ -49,8 +50,8 @@ def test_a_descriptor_left_behind_is_named() -> None:
 
 def test_a_descriptor_that_another_thread_closes_in_time_is_no_leak() -> None:
     before = open_files()
-    threading.Timer(0.1, socket.socket().close).start()
-    assert files_left_open(before, within_s=20.0) == []
+    with once_inside("Event.wait", socket.socket().close):  # after the first look
+        assert files_left_open(before, within_s=20.0) == []
 
 
 def test_free_ports_differ() -> None:

@@ -76,6 +76,7 @@ def test_an_own_loop_serves_several_loops_and_survives_its_handlers(rpc_serve, m
     assert served.server.wait(WAIT_S)
 
 
+@pytest.mark.virtual
 @pytest.mark.parametrize("end", ["cancel", "expire", "stop"])
 def test_the_end_of_a_call_cancels_its_task(rpc_serve, end, caplog):
     served = rpc_serve(handler := AsyncKinds())
@@ -128,6 +129,7 @@ def test_a_stop_cancels_the_one_way_call_of_a_client_that_has_left(rpc_serve, ca
     assert "handler failed" not in caplog.text
 
 
+@pytest.mark.virtual
 def test_a_one_way_call_keeps_its_deadline_after_its_client_has_left(rpc_serve):
     served = rpc_serve(handler := AsyncKinds())
     served.client.stub(KINDS).One(message())
@@ -136,6 +138,7 @@ def test_a_one_way_call_keeps_its_deadline_after_its_client_has_left(rpc_serve):
     assert handler.ended.get(timeout=WAIT_S) is True
 
 
+@pytest.mark.virtual
 def test_an_interceptor_sees_the_cancellation_that_a_handler_has_swallowed(rpc_serve):
     class Stubborn:
         async def work(self):

@@ -56,11 +56,13 @@ class Writer:
 
     def write(self):
         def late():
-            threading.Event().wait(0.5)
+            exiting.wait()
             text.write("late\n")
             self._inherited.write("late\n")
             self._queue.put("queued")
 
+        exiting = threading.Event()
+        threading._register_atexit(exiting.set)  # noqa: SLF001 - it runs before threads are joined
         text = gzip.open("own.gz", "wt")  # noqa: SIM115
         self._own = [
             text,

@@ -29,6 +29,11 @@ class Work(Protocol):
     def hold_the_gil(self, seconds: int, busy: bool) -> None: ...
 
 
+def wait_while(name):
+    while Path(name).exists():
+        threading.Event().wait(0.01)
+
+
 class Worker(Work):
     @libevrpc.on_start
     async def open(self):
@@ -39,14 +44,13 @@ class Worker(Work):
             raise OSError("no database")
         self.opened_in = os.getpid()
         if Path("slow").exists():
-            Gauge("slow", "Takes long").set_function(lambda: threading.Event().wait(1.5))
+            Gauge("slow", "Takes long").set_function(lambda: wait_while("slow") or 0)
         self.counter = Counter("own_calls", "Calls of pid") if Path("count").exists() else None
 
     @libevrpc.on_stop
     def close(self):
         note("stopped")
-        while Path("hang").exists():
-            threading.Event().wait(0.01)
+        wait_while("hang")
 
     def pid(self):
         if self.counter:

@@ -246,6 +246,7 @@ def test_a_slow_collector_does_not_make_a_child_unreachable(start, tmp_path):
     program = start("app:Worker", *ANY_PORT, "--processes", "2").listening()
     call(program.address, "Work.pid")
     found = samples(program.address)
+    (tmp_path / "slow").unlink()
     assert (found["server_ready",], found["server_calls_total", "pid", "Work"]) == (1, 1)
 
 

@@ -406,12 +406,16 @@ def test_restarts_follow_a_link_to_the_next_release(tmp_path, monkeypatch, start
 
 
 def test_a_handler_of_the_program_keeps_sighup(serve):
-    setup = "import signal; signal.signal(signal.SIGHUP, lambda *_: Path('own-1').touch())"
+    setup = """
+import signal
+def own(*_):  # A handler of libevrpc could call this one, and restart the children as well.
+    Path(f"own-{signal.getsignal(signal.SIGHUP) is own:d}").touch()
+signal.signal(signal.SIGHUP, own)
+"""
     program = serve(setup=setup).listening()
     program.process.send_signal(signal.SIGHUP)
     wait_until(lambda: program.noted("own"))
-    threading.Event().wait(0.7)  # A restart would begin within half a second.
-    assert "replacing" not in program.log
+    assert program.noted("own") == {1}
 
 
 def test_a_terminal_that_is_closed_ends_the_server(serve, tmp_path):

@@ -20,7 +20,7 @@ from unit_test.contract.ways import (
     response,
     user,
 )
-from unit_test.support.rpc import WAIT_S, request
+from unit_test.support.rpc import WAIT_S, request, timeouts_until
 
 pytestmark = pytest.mark.live
 
@@ -142,7 +142,8 @@ def test_the_error_says_when_a_deadline_was_inherited(way, backend, nested):
         controller.wait_cancelled(WAIT_S)
         return nested.start()
 
-    way.fails(StatusCode.DEADLINE_EXCEEDED, timeout_s=0.5)
+    for timeout_s in timeouts_until(nested.qsize):
+        way.fails(StatusCode.DEADLINE_EXCEEDED, timeout_s=timeout_s)
     own, inherited = (nested.get(timeout=WAIT_S).exception() for _ in range(2))
     assert own.code is inherited.code is StatusCode.DEADLINE_EXCEEDED
     assert ("inherited" in own.text, "inherited" in inherited.text) == (False, True)

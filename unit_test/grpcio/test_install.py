@@ -413,15 +413,21 @@ def test_the_wait_for_a_connection_raises_the_error_of_a_refused_stream(run):
     """Google's clients retry only such an error, and not one that the first read raises."""
     program = """
         import threading
+        begun, awaited = threading.Event(), threading.Event()
 
         def refuse(request, context):
-            threading.Event().wait(0.2)
+            begun.set()
+            awaited.wait(20)
             context.abort(grpc.StatusCode.UNAVAILABLE, "later")
 
         async def main():
             async with grpc.aio.insecure_channel(address) as channel:
+                call = channel.unary_stream("/t.T/M")(b"")
+                waiting = asyncio.create_task(call.wait_for_connection())
+                await asyncio.to_thread(begun.wait, 20)
+                awaited.set()
                 try:
-                    await channel.unary_stream("/t.T/M")(b"").wait_for_connection()
+                    await waiting
                 except grpc.RpcError as error:
                     print(error.details())
 

@@ -24,7 +24,7 @@ from unit_test.support.grpcio_servers import (
     site,  # noqa: F401
     ways,
 )
-from unit_test.support.rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S, timeouts_until
 
 # ruff: noqa: F811 - parameters name the imported fixtures
 pytestmark = pytest.mark.live
@@ -137,8 +137,9 @@ def test_callbacks_run_however_the_call_ends(site, end):
     seen, ended = queue.SimpleQueue(), threading.Event()
 
     def answer(request, context):
-        assert context.add_callback(ended.set)
-        seen.put((context, context.is_active()))
+        if not (context.is_active() and context.add_callback(ended.set)):
+            return b""  # The deadline has come first.
+        seen.put(context)
         if end == "handler":
             context.cancel()
         assert end == "reply" or ended.wait(WAIT_S)
@@ -146,15 +147,19 @@ def test_callbacks_run_however_the_call_ends(site, end):
 
     site.serve(unary(answer))
     grpc.channel_ready_future(site.channel).result(WAIT_S)
-    call = site.begin(timeout=0.3 if end == "deadline" else WAIT_S)
-    context, was_active = seen.get(timeout=WAIT_S)
+    if end == "deadline":
+        for timeout_s in timeouts_until(seen.qsize):
+            (call := site.begin(timeout=timeout_s)).code()
+    else:
+        call = site.begin(timeout=WAIT_S)
+    context = seen.get(timeout=WAIT_S)
     if end == "caller":
         call.cancel()
     assert call.code().name == {"reply": "OK", "deadline": "DEADLINE_EXCEEDED"}.get(
         end, "CANCELLED"
     )
     assert ended.wait(WAIT_S)
-    assert (was_active, context.is_active(), context.add_callback(print)) == (True, False, False)
+    assert (context.is_active(), context.add_callback(print)) == (False, False)
 
 
 def test_the_requests_of_a_cancelled_call_raise_grpcios_error(site):

@@ -42,6 +42,7 @@ from unit_test.support.grpcio_servers import (
 from unit_test.support.http2 import Peer
 from unit_test.support.rpc import ECHO, WAIT_S, Raw, echo_pb2, request, wait_until
 from unit_test.support.streams import KINDS, AsyncKinds, Kinds, message
+from unit_test.support.threads import once_inside
 
 # ruff: noqa: F811 - parameters name the imported fixtures
 pytestmark = pytest.mark.live
@@ -442,13 +443,14 @@ def test_other_ways_to_write_a_code(site):
 
 def test_a_stop_waits_for_the_callbacks_which_share_a_thread(site):
     def slow():
-        threading.Event().wait(0.02)
+        awaited.wait(WAIT_S)
         threads.append(threading.current_thread())
 
-    threads = []
+    threads, awaited = [], threading.Event()
     site.serve(fixed(M=handler("unary_unary", lambda _, each: each.add_callback(slow) and b"")))
     assert [site.status()[0] for _ in range(10)] == ["OK"] * 10
-    site.server.stop(None)
+    with once_inside("SerialThread.finish", awaited.set):
+        site.server.stop(None)
     assert len(threads) == 10
     assert len(set(threads)) < 10
 

@@ -8,6 +8,7 @@ import pytest
 
 from libevrpc.net.inbox import Inbox
 from unit_test.support.rpc import WAIT_S
+from unit_test.support.threads import once_inside
 
 
 def test_the_items_of_several_threads_arrive_in_their_order():
@@ -27,10 +28,8 @@ def test_the_items_of_several_threads_arrive_in_their_order():
 
 def test_a_wait_without_a_time_out_ends_with_an_item():
     inbox = Inbox()
-    writer = threading.Timer(0.01, inbox.put, ["late"])
-    writer.start()
-    assert inbox.get() == "late"
-    writer.join()
+    with once_inside("Inbox.get", lambda: inbox.put("late")):
+        assert inbox.get() == "late"
 
 
 @pytest.mark.parametrize("timeout_s", [-1.0, 0.0, 1e-9, 1e-7, 1e-6, 1e-3])

@@ -366,9 +366,7 @@ class LateResolver(CenterResolver):
     """A resolver whose thread starts to work only after `close`, as on a busy machine."""
 
     def _first(self) -> None:
-        pause = threading.Event()
-        while self.post(lambda: None):
-            pause.wait(0.002)
+        wait_until(lambda: not self.post(lambda: None))
         super()._first()
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import queue
-import threading
 from pathlib import Path
 
 import pytest
@@ -20,6 +19,8 @@ from libevrpc.registry.backends.file import FileWatchSession, parse_servers
 from libevrpc.registry.base import open_resolver
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import parse_target
+from unit_test.support.rpc import wait_until
+from unit_test.support.threads import once_inside
 
 WAIT_S = 10.0
 A, B = Endpoint("a", 1), Endpoint("b", 2)
@@ -190,10 +191,8 @@ def test_a_wait_can_be_ended(tmp_path: Path) -> None:
     path.write_text("a:1\n")
     session = FileWatchSession(str(path), "x.Y", every_s=3600.0)
     session.fetch()
-    waking = threading.Timer(0.01, session.wake)
-    waking.start()
-    assert not session.wait(3600.0)
-    waking.join()
+    with once_inside(session.wait.__qualname__, session.wake):
+        assert not session.wait(3600.0)
 
 
 def replace(path: Path, text: str) -> None:
@@ -214,10 +213,8 @@ def test_an_invalid_file_keeps_the_last_list(
     resolver.start(lists.put)
     assert lists.get(timeout=WAIT_S).endpoints == (A,)
     replace(path, "a:1\nb\n")
-    looked = threading.Event()
-    while (error_state := resolver.error_state()) is None:
-        looked.wait(0.005)
-    assert f"{path}:2: address 'b' has no port" in error_state.text
+    wait_until(resolver.error_state)
+    assert f"{path}:2: address 'b' has no port" in resolver.error_state().text
     replace(path, "a:1\nb:2\n")
     assert lists.get(timeout=WAIT_S).endpoints == (A, B)
     resolver.close()

@@ -231,14 +231,14 @@ install(sys.argv[1], "server")
 server = RpcServer("127.0.0.1:0", log_calls=True, drain_s=10.0)
 entered = threading.Event()
 class Foo:
-    def slow(self):
+    def slow(self, controller):
         entered.set()
-        threading.Event().wait(0.2)
+        controller.wait_stopping()
         return 1
 server.add_object(Foo())
 server.start()
 client = RpcClient(server.address)
-call = client.future("Foo.slow")
+call = client.future("Foo.slow", timeout_s=60)
 before = signal.getsignal(signal.SIGTERM)
 def ready():
     entered.wait()

@@ -17,49 +17,59 @@ pytestmark = pytest.mark.live
 
 
 class Feed:
+    def __init__(self):
+        self.lost, self.ended = asyncio.Event(), asyncio.Event()
+        self.may_return = threading.Event()
+
     @lifespan
     async def follow(self):
         async def fail():
             await self.lost.wait()
             raise ConnectionError
 
-        self.lost = asyncio.Event()
-        async with asyncio.TaskGroup() as tasks:
-            task = tasks.create_task(fail())
-            yield
-            task.cancel()
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                task = tasks.create_task(fail())
+                yield
+                task.cancel()
+        finally:
+            self.ended.set()
 
     async def lose(self):
         self.lost.set()
-        await asyncio.sleep(0.1)
+        await asyncio.to_thread(self.may_return.wait, WAIT_S)
         return "finished"
 
 
 @pytest.mark.parametrize("edition", ["0.3", "0.4"])
 def test_only_edition_04_drains_and_stops_after_its_lifespan(rpc_serve, caplog, edition):
-    served = rpc_serve(Feed(), edition=edition, drain_s=WAIT_S)
-    assert served.client.call("Feed.lose") == "finished"
-    assert "lifespan has ended" in caplog.text
+    served = rpc_serve(feed := Feed(), edition=edition, drain_s=WAIT_S)
+    future = served.client.future("Feed.lose")
+    wait_until(lambda: "lifespan has ended" in caplog.text)
+    wait_until(lambda: served.server.stopping or edition == "0.3")
+    feed.may_return.set()
+    assert future.result() == "finished"
     assert served.server.wait(WAIT_S if edition == "0.4" else 0) is (edition == "0.4")
 
 
 @pytest.mark.parametrize("during_start", [False, True])
 def test_run_raises_after_the_lifespan_has_ended(during_start):
     async def lose():
+        if not during_start:
+            await asyncio.to_thread(wait_until, lambda: server.addresses)
         feed.lost.set()
-        await asyncio.sleep(0.01)
+        await feed.ended.wait()
 
     class Later:
         @lifespan
         async def start(self):
-            await lose() if during_start else asyncio.get_running_loop().call_later(0.1, set_lost)
+            losing = asyncio.create_task(lose())
+            if during_start:
+                await losing
             yield
 
         def ping(self):
             return 1
-
-    def set_lost():
-        feed.lost.set()
 
     for run in (RpcServer.run, lambda server: asyncio.run(server.run_async())):
         server = RpcServer("127.0.0.1:0", edition="0.4")
@@ -86,11 +96,13 @@ def test_a_lifespan_that_ends_during_a_drain_is_no_failure(rpc_serve, caplog):
                 await asyncio.sleep(0.01)
             return await super().lose()
 
-    served = rpc_serve(Late(), edition="0.4", drain_s=WAIT_S)
+    served = rpc_serve(late := Late(), edition="0.4", drain_s=WAIT_S)
     stopper = threading.Thread(target=served.server.stop)
-    served.client.call("Late.lose")
+    future = served.client.future("Late.lose")
+    wait_until(lambda: "lifespan has ended" in caplog.text)
+    late.may_return.set()
+    assert future.result() == "finished"
     stopper.join()
-    assert "lifespan has ended" in caplog.text
     assert not parts_of(served.server).state.failure
 
 
@@ -129,8 +141,8 @@ PROGRAM = """
 def serve(tmp_path):
     processes = []
 
-    def start(**settings):
-        (tmp_path / "work.py").write_text(textwrap.dedent(PROGRAM))
+    def start(more="", **settings):
+        (tmp_path / "work.py").write_text(textwrap.dedent(PROGRAM + more))
         variables = {f"LIBEVRPC_SERVER_{key.upper()}": str(each) for key, each in settings.items()}
         words = [sys.executable, "-m", "libevrpc", "serve", "work:Work", "--listen", "127.0.0.1:0"]
         made = Process(words, tmp_path / "log", variables | {"PYTHONPATH": str(tmp_path)})
@@ -220,7 +232,11 @@ def test_children_that_have_grown_are_replaced_in_turn_without_a_failed_call(ser
 
 @pytest.mark.slow
 def test_a_child_that_starts_too_large_is_only_logged(serve):
-    server = serve(processes=2, process_memory_bytes_max="1 MiB")
+    check_at_each_turn = """
+    import libevrpc.server.processes.group  # It keeps the usual time to wait for reports.
+    libevrpc.server.processes.child.REPORT_S = 0.0
+    """
+    server = serve(check_at_each_turn, processes=2, process_memory_bytes_max="1 MiB")
     wait_until(lambda: server.log.read_text().count("it is kept") == 2)
-    threading.Event().wait(1.6)  # a report and a turn of the parent
+    assert len(children(server)) == 2  # Their reports come after such a check.
     assert "will be replaced" not in server.log.read_text()

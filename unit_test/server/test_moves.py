@@ -29,7 +29,7 @@ from unit_test.support.delayed import DelayedLink
 from unit_test.support.rpc import WAIT_S, Raw, wait_until
 
 pytestmark = pytest.mark.live
-OFFERS_S = 0.1
+OFFERS_S = 1.0
 """A server makes several offers in this time."""
 
 
@@ -176,30 +176,33 @@ class First(Balancer):
     [{"retries_max": 0}, {"balancer": First}, {"balancer": "round_robin"}, {"wire": "grpc"}],
     ids=str,
 )
-def test_the_calls_of_a_client_that_cannot_or_must_not_move_stay(processes, settings):
+@pytest.mark.virtual
+def test_the_calls_of_a_client_that_cannot_or_must_not_move_stay(world, processes, settings):
     processes.occupy(1)
     client = processes.client(**settings)
     futures = [client.future("Work.who") for _ in range(40)]
     wait_until(lambda: sum(processes.count("calls")) == 41)
-    threading.Event().wait(OFFERS_S)
+    world.advance(OFFERS_S)
     processes.works[0].release.set()
     assert 1 in [each.result() for each in futures]
     assert processes.count("moved") == processes.count("refused") == [0, 0]
 
 
-def test_a_hedged_call_stays(processes):
+@pytest.mark.virtual
+def test_a_hedged_call_stays(world, processes):
     processes.occupy(1, 2)
     client = processes.client(hedge_after_s=10 * WAIT_S)
     future = client.future("Work.who", idempotent=True)
     processes.await_waiting(1)
     other = processes.count("waiting").index(0)
     processes.works[other].release.set()
-    threading.Event().wait(OFFERS_S)
+    world.advance(OFFERS_S)
     processes.works[1 - other].release.set()
     assert (future.result(), processes.count("moved")) == (2 - other, [0, 0])
 
 
-def test_a_call_that_has_moved_often_enough_stays_and_runs(processes):
+@pytest.mark.virtual
+def test_a_call_that_has_moved_often_enough_stays_and_runs(world, processes):
     processes.occupy(1, 2)
     future = processes.client().future("Work.who")
 
@@ -211,7 +214,7 @@ def test_a_call_that_has_moved_often_enough_stays_and_runs(processes):
     wait_until(pretend_idle)
     processes.await_waiting(1)
     pretend_idle()
-    threading.Event().wait(OFFERS_S)
+    world.advance(OFFERS_S)
     for work in processes.works:
         work.release.set()
     assert future.result() in (1, 2)
@@ -234,7 +237,8 @@ def test_keyed_calls_keep_their_process_and_let_later_calls_move(processes, is_b
         assert {each.result() for each in keyed} == {1}
 
 
-def test_one_address_a_broadcast_and_a_one_way_call_are_never_refused(processes):
+@pytest.mark.virtual
+def test_one_address_a_broadcast_and_a_one_way_call_are_never_refused(world, processes):
     shared = processes.client(processes.address)
     number = shared.call("Work.who")
     processes.occupy(number)
@@ -244,21 +248,22 @@ def test_one_address_a_broadcast_and_a_one_way_call_are_never_refused(processes)
         futures = [shared.future("Work.who"), own.future("Work.who")]
         own.oneway("Work.who")
         processes.await_waiting(4)
-        threading.Event().wait(OFFERS_S)
+        world.advance(OFFERS_S)
         processes.works[number - 1].release.set()
         assert sorted(everywhere.result().values()) == [1, 2]
     assert [each.result() for each in futures] == [number] * 2
     assert processes.count("moved") == [0, 0]
 
 
-def test_no_call_moves_to_a_process_that_is_not_ready(processes):
+@pytest.mark.virtual
+def test_no_call_moves_to_a_process_that_is_not_ready(world, processes):
     processes.occupy(1, 2)
     future = processes.client().future("Work.who")
     processes.await_waiting(1)
     other = processes.count("waiting").index(0)
     processes.servers[other].set_ready(False)
     processes.works[other].release.set()
-    threading.Event().wait(OFFERS_S)
+    world.advance(OFFERS_S)
     assert not future.done()
     processes.servers[other].set_ready(True)
     assert future.result() == other + 1

@@ -6,9 +6,7 @@ import contextlib
 import os
 import resource
 import signal
-import sys
 import threading
-import traceback
 
 import pytest
 
@@ -18,6 +16,7 @@ from libevrpc.server.processes.signals import StopSignals
 from libevrpc.server.waiting import InterruptibleEvent
 from unit_test.support.leak import leaked_files, open_files
 from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.threads import is_inside, once_inside
 
 
 def nothing() -> None:
@@ -37,12 +36,9 @@ def test_a_signal_that_another_thread_receives_ends_the_wait() -> None:
         signal.pthread_kill(threading.get_ident(), signal.SIGINT)
         sent.set()
 
-    with StopSignals(nothing) as signals:
-        other = threading.Timer(0.05, receive)
-        other.start()
+    with StopSignals(nothing) as signals, once_inside("StopSignals.wait", receive):
         signals.wait()
         assert sent.wait(5.0)
-        other.join()
 
 
 @contextlib.contextmanager
@@ -51,20 +47,13 @@ def signal_during(function, handler, *, to_main):
     main = threading.get_ident()
 
     def send():
-        def inside():
-            frames = traceback.walk_stack(sys._current_frames()[main])  # noqa: SLF001
-            return function in [frame.f_code.co_qualname for frame, _ in frames]
-
-        wait_until(inside)
         signal.pthread_kill(main if to_main else threading.get_ident(), signal.SIGUSR1)
 
     before = signal.signal(signal.SIGUSR1, lambda *_: handler())
-    sender = threading.Thread(target=send)
-    sender.start()
     try:
-        yield
+        with once_inside(function, send):
+            yield
     finally:
-        sender.join()
         signal.signal(signal.SIGUSR1, before)
 
 
@@ -122,8 +111,10 @@ def test_an_interruptible_event_wakes_all_threads_that_wait(monkeypatch):
     waiters = [
         threading.Thread(target=lambda: results.append(event.wait()), daemon=True) for _ in range(3)
     ]
-    for each in (*waiters, threading.Timer(0.05, event.set)):
+    for each in waiters:
         each.start()
+    wait_until(lambda: all(is_inside(each, "InterruptibleEvent.wait") for each in waiters))
+    event.set()
     for each in waiters:
         each.join(WAIT_S)
     assert results == [True] * 3
@@ -138,11 +129,9 @@ def test_other_signals_do_not_end_the_wait() -> None:
     try:
         with StopSignals(nothing) as signals:
             os.kill(os.getpid(), signal.SIGUSR1)
-            ender = threading.Timer(0.05, lambda: os.kill(os.getpid(), signal.SIGTERM))
-            ender.start()
-            signals.wait()
+            with once_inside("StopSignals.wait", lambda: os.kill(os.getpid(), signal.SIGTERM)):
+                signals.wait()
             assert seen == [signal.SIGUSR1]
-            ender.join()
     finally:
         signal.signal(signal.SIGUSR1, before)
 
@@ -181,33 +170,18 @@ def test_a_second_signal_is_reported_and_handlers_are_restored() -> None:
     assert wakeup == -1
 
 
-class EndedServer(RpcServer):
-    """Starts what ends it once it takes the signals."""
-
-    def __init__(self, ender: threading.Timer) -> None:
-        super().__init__("127.0.0.1:0", threads=1)
-        self._ender = ender
-
-    def start(self) -> None:
-        super().start()
-        self._ender.start()
-
-
 @pytest.mark.live
 def test_a_server_runs_and_stops_in_a_process_with_many_descriptors() -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 2048), limits[1]))
     held = [os.open(os.devnull, os.O_RDONLY)]
-    ender = threading.Timer(0.05, lambda: os.kill(os.getpid(), signal.SIGTERM))
     try:
         while held[-1] < 1024:  # every later one is beyond what select() takes
             held.append(os.dup(held[0]))
-        server = EndedServer(ender)
-        server.run()
+        server = RpcServer("127.0.0.1:0", threads=1)
+        server.run(started=lambda: os.kill(os.getpid(), signal.SIGTERM))
         assert server.wait(0.0)
     finally:
-        ender.cancel()  # where run() failed, nothing takes the signal any more
-        ender.join()
         for each in held:
             os.close(each)
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)

@@ -26,6 +26,7 @@ from libevrpc.server.executors import executors
 from libevrpc.server.executors.workers import WorkerPool
 from libevrpc.server.services.methods import MethodEntry
 from unit_test.support.rpc import WAIT_S, Raw, pool_of, wait_until
+from unit_test.support.threads import once_inside
 
 pytestmark = pytest.mark.live
 
@@ -132,8 +133,8 @@ def test_a_call_that_loses_the_loop_is_like_any_other(start, end):
             future.cancel() if end == "cancel" else future.exception()
             wait_until(lambda: not service.server.statistics().in_flight)
         if end == "drain":
-            threading.Timer(0.05, release.set).start()
-            service.server.stop(WAIT_S)
+            with once_inside("ServerThreads._finish_calls", release.set):
+                service.server.stop(WAIT_S)
         release.set()
         error = future.exception()
         assert (error and error.errno) == {"raise": 2001, "cancel": 125, "expire": 1008}.get(end)
@@ -518,14 +519,14 @@ def test_a_handler_with_the_loop_counts_as_busy_time_and_an_idle_loop_does_not(s
     service, release = start(), threading.Event()
     future = act(service, lambda: release.wait(WAIT_S))
     service.client.call("Service.note")  # after the takeover
-    before_s = service.server.statistics().worker_busy_s
-    release.wait(0.1)
-    during_s = service.server.statistics().worker_busy_s
+    busy_s = lambda: service.server.statistics().worker_busy_s  # noqa: E731
+    before_s = busy_s()
+    wait_until(lambda: busy_s() > before_s + 0.05, WAIT_S / 2)
+    during_s = busy_s()
     release.set()
     future.result()
-    assert before_s + 0.09 < during_s <= service.server.statistics().worker_busy_s
+    assert during_s <= busy_s()
     hand_over(service)
-    busy_s = lambda: service.server.statistics().worker_busy_s  # noqa: E731
     wait_until(lambda: busy_s() == busy_s())
 
 

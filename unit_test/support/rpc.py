@@ -157,6 +157,18 @@ def body(text: str) -> bytes:
     return encoded
 
 
+def timeouts_until(was_in_time: Callable[[], object]) -> Iterator[float]:
+    """Yield ever longer time-outs, until one has left a handler the time to begin.
+
+    For a live call that is to expire in its handler. On a busy machine it may expire before.
+    """
+    for timeout_s in (0.2, 1.0, WAIT_S / 2):
+        yield timeout_s
+        if was_in_time():
+            return
+    raise AssertionError("each call has expired before its handler began")
+
+
 def is_postponing(server: RpcServer) -> bool:
     """Return True if a connection of the server is so full of replies that its calls wait."""
     return any(each.calls.postponed for thread in pool_of(server) for each in list(thread.sessions))

@@ -22,6 +22,7 @@ from unit_test.support.grpcio_servers import (  # noqa: F401 - a fixture
     no_leak,
 )
 from unit_test.support.rpc import WAIT_S
+from unit_test.support.threads import once_inside
 
 pytestmark = pytest.mark.live
 
@@ -277,8 +278,8 @@ def test_a_stop_leaves_a_cancelled_handler_to_its_pool(site, blocked, grace, aio
     assert aio or stopped.wait(WAIT_S)
     assert not blocked.ended.is_set()
     assert call.code() is grpc.StatusCode.UNAVAILABLE
-    threading.Timer(0.05, blocked.may_end.set).start()
-    pool.shutdown()
+    with once_inside("ThreadPoolExecutor.shutdown", blocked.may_end.set):
+        pool.shutdown()
     assert blocked.ended.is_set()
 
 
@@ -320,7 +321,7 @@ def test_any_other_stop_waits(installed, blocked, monkeypatch, is_installed, edi
     with serving(installed if is_installed else libevrpc.grpc, M=wait) as site:
         call = site.begin()
         assert blocked.begun.wait(WAIT_S)
-        threading.Timer(0.2, blocked.may_end.set).start()
-        site.server.stop(None)
+        with once_inside("WorkerPool.stop", blocked.may_end.set):
+            site.server.stop(None)
         assert blocked.ended.is_set()
         assert call.code() is grpc.StatusCode.UNAVAILABLE

@@ -33,7 +33,9 @@ def for_all(**entry):
 
 def test_time_outs_and_sizes():
     def answer(request, context):
-        threading.Event().wait(0.3)
+        ended = threading.Event()
+        if context.time_remaining() < 1 and context.add_callback(ended.set):
+            ended.wait(WAIT_S)
         return request * 2
 
     short, long = {"timeout": "0.05s"}, {"timeout": "900.5s"}

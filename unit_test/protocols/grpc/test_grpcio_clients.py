@@ -21,7 +21,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
 from grpc_status import rpc_status
 
 from libevrpc import RpcClient, RpcError, StatusCode
-from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.rpc import WAIT_S, timeouts_until, wait_until
 from unit_test.support.streams import BLOCK, KINDS, AsyncKinds, Kinds, message
 
 pytestmark = pytest.mark.live
@@ -157,13 +157,16 @@ def test_deadline_and_cancel(connect, kind):
     assert service.entered.wait(WAIT_S)
     future.cancel()
     assert service.ended.get(timeout=WAIT_S) is True
-    assert failure(stub.One, message(b"wait"), timeout=0.5).code().name == "DEADLINE_EXCEEDED"
-    assert service.ended.get(timeout=WAIT_S) is True
     endless = stub.Down(message())
     next(endless)
     assert stub.One(message(b"beside")).value == b"beside"
     endless.cancel()
     assert service.ended.get(timeout=WAIT_S) == "down"
+    service.entered.clear()
+    for timeout_s in timeouts_until(service.entered.is_set):
+        error = failure(stub.One, message(b"wait"), timeout=timeout_s)
+        assert error.code().name == "DEADLINE_EXCEEDED"
+    assert service.ended.get(timeout=WAIT_S) is True
 
 
 def test_aio_with_a_thousand_streams(rpc_serve):

@@ -13,7 +13,7 @@ import trustme
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from libevrpc import ClientController, RpcClient, RpcError, UsageError, aio
-from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.rpc import WAIT_S, timeouts_until, wait_until
 from unit_test.support.streams import BLOCK, KINDS, Kinds, message
 
 pytestmark = pytest.mark.live
@@ -101,13 +101,15 @@ def test_errors_metadata_deadline_cancel(start):
             stub.One(message(b"fail"))
         with pytest.raises(RpcError, match="printable ASCII"):
             stub.One(message(), metadata={"a": "b\nc"})
-        with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
-            stub.One(message(b"wait"), timeout_s=0.5)
-        assert service.ended.get(timeout=WAIT_S) is True
         with stub.Down(message()) as endless:
             next(endless)
             assert stub.One(message(b"beside")).value == b"beside"
         assert service.ended.get(timeout=WAIT_S) == "down"
+        service.entered.clear()
+        for timeout_s in timeouts_until(service.entered.is_set):
+            with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
+                stub.One(message(b"wait"), timeout_s=timeout_s)
+        assert service.ended.get(timeout=WAIT_S) is True
         controller.attachment = b"a"
         with pytest.raises(UsageError, match="attachment"):
             stub.One(message(), controller=controller)

@@ -18,7 +18,7 @@ from libevrpc.call import stream
 from libevrpc.call.binding import Binding
 from unit_test.protocols.http.http_peer import JSON, HttpPeer
 from unit_test.support.http2 import Peer
-from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.rpc import WAIT_S
 
 pytestmark = [pytest.mark.live, pytest.mark.parametrize("version", ["1.1", "2"])]
 HEADERS = {"content-type": "application/json", "accept": "*/*"}
@@ -156,15 +156,12 @@ def test_a_pause_sends_a_burst_before_the_handler_blocks(version):
         assert not model.closed.is_set()
 
 
+@pytest.mark.virtual
 def test_a_deadline_sends_the_events_of_a_blocked_handler_before_the_status(version):
     with serving(version) as (model, reader):
-        reader.post("burst", 1, 0, "")  # A first call is slow, and might expire before it starts.
-        reader.until(b'"OK"')
-        model.closed.clear()
-        reader.data = b""
         reader.post("burst", 5, 0, "block", timeout_ms=500)
         reader.until(b"DEADLINE_EXCEEDED")
-        assert not model.closed.is_set()
+        assert (model.blocked.is_set(), model.closed.is_set()) == (True, False)
     assert reader.numbers() == list(range(5))
     assert reader.data.index(b'"4"') < reader.data.index(b"DEADLINE_EXCEEDED")
 
@@ -187,14 +184,13 @@ def test_only_so_much_of_a_burst_waits(version, writes):
     assert max(writes) <= 4
 
 
-def test_a_reader_that_stops_holds_the_handler_and_one_that_leaves_cancels_it(version):
+@pytest.mark.virtual
+def test_a_reader_that_stops_holds_the_handler_and_one_that_leaves_cancels_it(world, version):
     with serving(version) as (model, reader):
-        reader.post("burst", 10**6, 4000, "")
-        wait_until(lambda: model.sent)
-        before = 0
-        while before < (before := model.sent):  # The handler still makes progress.
-            threading.Event().wait(0.1)
-            assert model.sent < 10_000
+        reader.post("burst", 20_000, 4000, "")
+        world.advance(1)
+        before = model.sent
+        assert 0 < before < 10_000
         assert not model.closed.is_set()
         reader.until(b'"%d ' % (before + 100))
         assert reader.numbers()[:before] == list(range(before))

@@ -95,19 +95,17 @@ def test_a_proxy_of_http_1_0_gets_no_chunks():
     assert body.decode() == f'data: "{PART}"\n\nevent: status\ndata: {{"code":"OK"}}\n\n'
 
 
+@pytest.mark.virtual
 @pytest.mark.parametrize("version", ["1.1", "2", "2, reset"])
-def test_a_reader_that_stops_holds_the_handler_and_one_that_leaves_cancels_it(version):
+def test_a_reader_that_stops_holds_the_handler_and_one_that_leaves_cancels_it(world, version):
     with serving() as (service, served, peer):
         if version == "1.1":
-            peer.post("/Embeddings/flood", "[100000]", EVENTS)
+            peer.post("/Embeddings/flood", "[2000]", EVENTS)
         else:
-            (link := Peer(peer.sock)).begin("POST", "/Embeddings/flood", HEADERS, b"[100000]")
+            (link := Peer(peer.sock)).begin("POST", "/Embeddings/flood", HEADERS, b"[2000]")
             link.until(events.DataReceived)
-        wait_until(lambda: service.sent)
-        before = 0
-        while before < (before := service.sent):  # The handler still makes progress.
-            threading.Event().wait(0.2)
-            assert service.sent < 1000
+        world.advance(1)
+        assert 0 < service.sent < 1000
         assert not service.closed.is_set()  # A full buffer must not have ended the call.
         if version == "2, reset":
             link.reset_stream(1)

@@ -17,7 +17,7 @@ from libevrpc.protocols.tinyrpc.codec import FILLED_OPTION_BYTES, ServerCodec
 from unit_test.protocols.tinyrpc.tiny import Args, answered, call, failure, serve
 from unit_test.support.net import dead_address
 from unit_test.support.peers import Peers, read_exactly, read_to_end
-from unit_test.support.rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S, timeouts_until
 
 pytestmark = pytest.mark.live
 
@@ -52,8 +52,10 @@ def test_the_first_bytes_of_a_connection() -> None:
         read_to_end(sock)
 
     with Peers(tcp) as peers:
-        assert "deadline" in failure(peers.address, connect_timeout_s=10, timeout_s=0.2).text
-    assert seen == [OPTION]
+        for timeout_s in timeouts_until(lambda: OPTION in seen):
+            error = failure(peers.address, connect_timeout_s=10, timeout_s=timeout_s)
+            assert "deadline" in error.text
+    assert set(filter(None, seen)) == {OPTION}
 
 
 def test_connect_comes_first_and_is_awaited() -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer
 from unit_test.registry.contract.test_contract_center import OneCenter
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 WAIT_S = 20.0
@@ -62,12 +63,10 @@ class Caller:
     def until_known(self, *servers: RpcServer) -> None:
         """Wait until the client has these servers, then until more calls have succeeded."""
         addresses = {server.address for server in servers}
-        pause = threading.Event()
-        while not addresses <= {each.address for each in self._client.endpoints("Foo")}:
-            pause.wait(0.01)
+        known = self._client.endpoints
+        wait_until(lambda: addresses <= {each.address for each in known("Foo")})
         until = self.calls + 50
-        while self.calls < until:
-            pause.wait(0.01)
+        wait_until(lambda: self.calls >= until)
 
     def close(self) -> None:
         """End. Any number of times."""

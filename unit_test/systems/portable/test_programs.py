@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 from selectors import SelectSelector
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -35,6 +36,9 @@ class Stock:
     def count(self, wait_s: float = 0.0) -> int:
         threading.Event().wait(wait_s)
         return 3
+
+    def count_at_stop(self, controller: libevrpc.ServerController) -> int:
+        return 3 if controller.wait_stopping(WAIT_S) else 0
 
     async def echo(self, data: bytes) -> bytes:
         return data
@@ -104,15 +108,18 @@ def test_long_waits_and_long_messages_pass_beside_each_other():
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])  # A name is dialled on a thread.
 def test_a_loop_that_is_full_fails_new_connections_and_keeps_the_others(monkeypatch, host):
     with stock_server() as server:
+        release = threading.Event()
+        server.add_object(SimpleNamespace(hold=lambda: release.wait(WAIT_S)), "Other")
         # The clients' loop has room for its pipe and for one socket.
         monkeypatch.setattr(system, "new_poll_set", lambda: SelectorSet(SelectSelector(), 2))
         address = server.address.replace("127.0.0.1", host)
         with RpcClient(address) as first, RpcClient(address) as second:
-            running = first.future("Stock.count", 0.5, timeout_s=WAIT_S)
+            running = first.future("Other.hold", timeout_s=WAIT_S)
             wait_until(lambda: server.statistics().in_flight)
             with pytest.raises(RpcError, match="Too many open files|at most 2") as caught:
                 second.future("Stock.count", timeout_s=WAIT_S).result()
-            assert (caught.value.code, running.result()) == (StatusCode.UNAVAILABLE, 3)
+            release.set()
+            assert (caught.value.code, running.result()) == (StatusCode.UNAVAILABLE, True)
 
 
 @not_on_linux
@@ -135,7 +142,7 @@ def test_a_signal_stops_a_server_after_its_call(number, on_asyncio):
     def call_and_signal():
         wait_until(lambda: not is_refused(address))
         with RpcClient(address, timeout_s=WAIT_S) as client:
-            future = client.future("Stock.count", 0.3)
+            future = client.future("Stock.count_at_stop")
             wait_until(lambda: server.statistics().in_flight)
             signal.raise_signal(number)  # It reaches this thread, as one from outside may.
             results.append(future.result())
