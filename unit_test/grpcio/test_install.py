@@ -524,18 +524,20 @@ def test_what_programs_observe_beside_the_calls_is_as_on_grpcio(run):
         logging.basicConfig(level=logging.INFO, stream=sys.stdout)
         ends, hold = queue.SimpleQueue(), threading.Event()
 
-        def read(requests):
+        def read(requests, ended):
+            ended.wait(10)
             try:
                 ends.put([*requests])
             except grpc.RpcError:
                 ends.put("error")
 
         def answer_early(requests, context):
-            if next(requests) == b"hold":
-                ended = threading.Event()
-                if context.add_callback(ended.set):
-                    ended.wait(10)
-            threading.Timer(0.2, read, [requests]).start()
+            first, ended = next(requests), threading.Event()
+            if not context.add_callback(ended.set):
+                ended.set()
+            if first == b"hold":
+                ended.wait(10)
+            threading.Thread(target=read, args=[requests, ended]).start()
             return b""
 
         def requests(first):

@@ -224,7 +224,7 @@ def test_calls_are_not_logged_by_default(serving: Serving, lines: Lines) -> None
 
 
 SERVER = """
-import signal, sys, threading
+import sys, threading
 from libevrpc import RpcClient, RpcServer
 from libevrpc.logqueue import install
 install(sys.argv[1], "server")
@@ -239,14 +239,10 @@ server.add_object(Foo())
 server.start()
 client = RpcClient(server.address)
 call = client.future("Foo.slow", timeout_s=60)
-before = signal.getsignal(signal.SIGTERM)
 def ready():
     entered.wait()
-    while signal.getsignal(signal.SIGTERM) is before:  # run() has not come so far
-        threading.Event().wait(0.01)
     print("ready", flush=True)
-threading.Thread(target=ready).start()
-server.run()
+server.run(started=ready)
 """
 CLIENT = """
 import sys, threading

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.live
 
 PYTHON = [sys.executable, "-W", "ignore::DeprecationWarning", "-c"]  # about forks, from 3.12 on
 SERVER = """
-import multiprocessing, os, signal, sys, threading
+import multiprocessing, os, signal, sys
 from libevrpc import EvrpcError, RpcClient, RpcServer, batched, inline
 def forked(leave):
     if not leave:
@@ -67,11 +67,8 @@ server = RpcServer("127.0.0.1:0", processes=int(sys.argv[1]), inline_warn_s=60)
 server.add_object(Jobs())
 server.start()
 def announce():
-    while signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-        threading.Event().wait(0.01)
     print(server.address, flush=True)
-threading.Thread(target=announce).start()
-server.run()
+server.run(started=announce)
 """
 
 

@@ -394,22 +394,15 @@ def test_rolling_restart_loses_no_call(serve: Callable[..., Serving], kind: str)
 
 
 PROGRAM = """
-import signal, threading
+import os
 from libevrpc import RpcServer
 class Slow:
-    def work(self, seconds):
-        threading.Event().wait(seconds)
+    def work(self, input_bytes):
+        os.read(0, input_bytes)
         return "done"
 server = RpcServer("127.0.0.1:0", drain_s=30)
 server.add_object(Slow())
-server.start()
-before = signal.getsignal(signal.SIGTERM)
-def ready():
-    while signal.getsignal(signal.SIGTERM) is before:  # run() has not come so far
-        threading.Event().wait(0.01)
-    print("listening on", server.address, flush=True)
-threading.Thread(target=ready).start()
-server.run()
+server.run(started=lambda: print("listening on", server.address, flush=True))
 print("stopped", flush=True)
 """
 
@@ -418,14 +411,13 @@ print("stopped", flush=True)
 @pytest.mark.parametrize("signals", [1, 2])
 def test_sigterm_drains_and_a_second_one_hurries(signals: int) -> None:
     with subprocess.Popen(
-        [sys.executable, "-c", PROGRAM], stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
         assert process.stdout is not None
         address = process.stdout.readline().split()[-1]
         with RpcClient(address, retries_max=0) as client:
             assert client.call("Slow.work", 0) == "done"
-            seconds = 0.3 if signals == 1 else 20
-            future = client.future("Slow.work", seconds, timeout_s=30)
+            future = client.future("Slow.work", 1, timeout_s=30)
             client.call("Slow.work", 0)
             process.send_signal(signal.SIGTERM)
 
@@ -441,6 +433,7 @@ def test_sigterm_drains_and_a_second_one_hurries(signals: int) -> None:
                 process.send_signal(signal.SIGTERM)
                 assert isinstance(future.exception(WAIT_S), RpcError)
             else:
+                print(file=process.stdin, flush=True)
                 assert future.result(WAIT_S) == "done"
         assert process.stdout.readline() == "stopped\n"
         assert process.wait(WAIT_S) == 0
