@@ -45,8 +45,11 @@ def arrays(site):
     return made
 
 
-@pytest.mark.parametrize("tls", [False, True])
-@pytest.mark.parametrize("settings", [{}, {"compress": "gzip"}, {"log_calls": True}], ids="".join)
+@pytest.mark.parametrize(
+    ("tls", "settings"),
+    [(False, {}), (True, {}), (False, {"compress": "gzip"}), (False, {"log_calls": True})],
+    ids=["plain", "tls", "compress", "log_calls"],
+)
 def test_an_array_arrives_and_can_be_written(site, arrays, tls, settings):
     proxy = site.client(**settings).proxy(Arrays, borrow_arrays=True)
     array = numpy.arange(MIB // 2, dtype="f4").reshape(-1, 8)

@@ -55,7 +55,7 @@ class HalfMadeError(RpcError):
         """Leave out the attributes of an RpcError."""
 
 
-@over()
+@over(elsewhere=["Worker"])
 def test_no_exception_of_a_handler_stops_the_server(way):
     unknown = ValueError, SystemExit, KeyboardInterrupt, asyncio.CancelledError, UnprintableError
     errors = [(kind(), StatusCode.UNKNOWN) for kind in unknown]
@@ -83,7 +83,7 @@ def test_a_result_that_cannot_be_sent_fails_its_call(way, setup_name, caplog):
         wait_until(lambda: ("server", Errno.BAD_RESPONSE) in way.site.intercepted_errors)
 
 
-@over(handlers=WITH_CONTROLLER)
+@over(handlers=WITH_CONTROLLER, elsewhere=["Worker"])
 def test_a_status_may_be_a_number_or_one_of_grpcio(way):
     grpc = pytest.importorskip("grpc")  # It has no wheel for free-threaded Python.
     codes = {2: "UNKNOWN", 5: "NOT_FOUND", 99: "UNKNOWN", grpc.StatusCode.ABORTED: "ABORTED"}
@@ -149,7 +149,7 @@ def test_an_abort_from_another_thread_fails_a_deferred_call(way):
         way.fails(StatusCode.PERMISSION_DENIED, "no ticket")
 
 
-@over()
+@over(elsewhere=["BareInline", "Worker"])
 def test_no_context_variable_reaches_the_next_call(way):
     @way.behave
     def _(text, controller):

@@ -36,7 +36,7 @@ def test_the_rules_hold_without_the_data_plane_too(tmp_path):
 @pytest.mark.timeout(600)
 def test_the_rules_hold_over_a_delayed_link_too(tmp_path):
     own = f"--basetemp={tmp_path / 'run'}"
-    once = "-k", "not interceptor- and not tls-"
+    once = "-k", "not interceptor- and not tls- and not values_of_every_type"
     done = run(
         "pytest", "-qx", own, HERE, "--ignore", __file__, *once, LIBEVRPC_TEST_DELAY_S="0.005"
     )

@@ -291,12 +291,17 @@ class Way:
         return behaviour
 
 
-def over(protocols=PROTOCOLS, handlers=HANDLERS):
-    """Run a test with the fixture `way` for each combination that exists."""
+def over(protocols=PROTOCOLS, handlers=HANDLERS, *, elsewhere=None):
+    """Run a test with the fixture `way` for each combination that exists.
+
+    Args:
+        elsewhere: fewer handlers for the protocols other than PRPC and gRPC. This suits a rule that
+            the executors keep, whatever protocol has brought the call.
+    """
     pairs = [
         (protocol, handler)
         for protocol in protocols
-        for handler in handlers
+        for handler in (handlers if protocol in WITH_STREAMS else elsewhere or handlers)
         if protocol in WITH_STREAMS or "Stream" not in handler
     ]
     return pytest.mark.parametrize("way", pairs, indirect=True, ids="-".join)

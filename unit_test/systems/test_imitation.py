@@ -36,7 +36,8 @@ def test_the_imitation_takes_effect():
 def test_a_suite_passes(suite, tmp_path):
     # Runs that share pytest's temporary folder can fail while they remove its old entries.
     options = "-qx", f"--basetemp={tmp_path / 'run'}", "--ignore=unit_test/contract/test_run.py"
-    imitated("-m", "pytest", *options, f"unit_test/{suite}")
+    without_codecs = "-k", "not values_of_every_type"  # They do not depend on the system.
+    imitated("-m", "pytest", *options, *without_codecs, f"unit_test/{suite}")
 
 
 @pytest.mark.slow

@@ -30,6 +30,8 @@ pytestmark = [pytest.mark.spread, pytest.mark.untraced, pytest.mark.timeout(240)
 
 AT_HIGH_LOAD = [name for name in SCENARIOS if name.endswith("-80")]
 AT_USUAL_LOAD = [name for name in SCENARIOS if name not in AT_HIGH_LOAD]
+WITHOUT_FAULTS = {"zones", "hot-key", "cached-key", "bursts", "long-calls"}
+"""Two servers are a case of their own only where one of them may have to be avoided."""
 SLOWER = {"fails-80", "slow-80", "hangs-80", "recovers-80"}
 """The baseline loses the calls of the troubled server, whereas the defaults queue them elsewhere.
 So their successful calls are more, but slower."""
@@ -62,8 +64,11 @@ def tally(played, from_s, to_s):
     return made
 
 
-@pytest.mark.parametrize("servers", [2, 4])
-@pytest.mark.parametrize("name", AT_USUAL_LOAD)
+@pytest.mark.parametrize(
+    ("name", "servers"),
+    [(name, 4) for name in AT_USUAL_LOAD]
+    + [(name, 2) for name in AT_USUAL_LOAD if name not in WITHOUT_FAULTS],
+)
 def test_the_defaults_are_no_worse_than_fixed_weights(name, servers):
     seeds = {"long-calls": 20, "restart": 8 if servers == 2 else 1}.get(name, 1)  # the noisy ones
     # So few long calls fail that TOLERANCE is less than one of them. A skip rests on the usual
