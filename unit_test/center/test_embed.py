@@ -142,16 +142,6 @@ def test_a_program_may_change_its_folder(
     assert list(elsewhere.iterdir()) == []
 
 
-def test_a_child_that_dies_is_started_again(
-    listed: Path, tmp_path: Path, launched: list[int]
-) -> None:
-    with CenterNode(1, listed, data_dir=str(tmp_path / "data")) as node:
-        wait_until(lambda: leads(node))
-        os.kill(launched[0], signal.SIGKILL)
-        wait_until(lambda: len(launched) == 2)
-        wait_until(lambda: leads(node))
-
-
 def test_ctrl_c_is_for_the_program_alone(listed: Path, tmp_path: Path, launched: list[int]) -> None:
     with CenterNode(1, listed, data_dir=str(tmp_path / "data")) as node:
         os.kill(launched[0], signal.SIGINT)
@@ -162,7 +152,7 @@ def test_ctrl_c_is_for_the_program_alone(listed: Path, tmp_path: Path, launched:
     assert len(launched) == 1
 
 
-def test_a_child_that_cannot_be_started_now_is_started_later(
+def test_a_child_that_dies_is_started_again_as_soon_as_that_is_possible(
     listed: Path,
     tmp_path: Path,
     launched: list[int],

@@ -120,6 +120,7 @@ def test_only_an_unused_client_section_is_reported(
     monkeypatch.setenv("LIBEVRPC_CONFIG", named)
     assert serve(f"{HERE}:Plain", "--config", "my.ini").settings.workers == 2
     assert caplog.text.count("my.ini has a section [client]") == warns
+    assert ("LIBEVRPC_CONFIG" in caplog.text) is warns
 
 
 @pytest.mark.parametrize(
@@ -184,8 +185,15 @@ def test_an_exception_of_the_program_has_its_traceback(serve, tmp_path):
 # -- real processes ---------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("way", ["1", "2", "run_async"])
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize(
+    ("way", "number"),
+    [
+        ("1", signal.SIGTERM),
+        ("2", signal.SIGTERM),
+        ("2", signal.SIGINT),
+        ("run_async", signal.SIGINT),
+    ],
+)
 def test_a_signal_drains_and_runs_the_stop_hooks_of_each_process(start, way, number):
     if way == "run_async":
         program = start(command=["app.py"]).listening()

@@ -86,15 +86,8 @@ def test_a_wrong_edition_names_its_flag(capsys):
     assert "--edition: edition = 0.5: must be one of" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("section", "is_named", "warns"),
-    [("timeout_s = 7", False, True), ("timeout_s = 7", True, False), ("", False, False)],
-)
-def test_a_client_section_is_used_or_reported(start, serve, monkeypatch, section, is_named, warns):
-    (serve.folder / "my.ini").write_text(f"[server]\nworkers = 2\n[client]\n{section}\n")
-    monkeypatch.setenv("LIBEVRPC_CONFIG", str(serve.folder / "my.ini") if is_named else "")
+def test_the_client_section_of_the_named_file_is_used(start, serve, monkeypatch):
+    (serve.folder / "my.ini").write_text("[server]\nworkers = 2\n[client]\ntimeout_s = 7\n")
+    monkeypatch.setenv("LIBEVRPC_CONFIG", str(serve.folder / "my.ini"))
     program = start("model:Model", *ANY_PORT, "--config", "my.ini").listening()
-    timeout_s = call(program.address, "Model.evaluate", "libevrpc.RpcClient('a:1').timeout_s")
-    assert (timeout_s == 7) is is_named
-    assert program.log.count("my.ini has a section [client]") == warns
-    assert ("LIBEVRPC_CONFIG" in program.log) is warns
+    assert call(program.address, "Model.evaluate", "libevrpc.RpcClient('a:1').timeout_s") == 7

@@ -66,12 +66,11 @@ def ask_each(program, *words):
     ("setup", "reason"),
     [
         (THREAD, "the program's threads (feeder)"),
-        (OPENMP, "the threads of a library"),
         ("pool = ProcessPoolExecutor(1)", "process pool"),
         ("pool = ProcessPoolExecutor(1); pool.submit(int).result()", "threads"),
         ("device = libevrpc.process_index()", "process_index()"),
     ],
-    ids=["thread", "openmp", "pool", "used-pool", "index"],
+    ids=["thread", "pool", "used-pool", "index"],
 )
 def test_auto_spawns_where_a_fork_is_unsafe_and_logs_why(serve, setup, reason):
     program = serve(setup=setup).listening()
@@ -220,6 +219,7 @@ def test_children_do_not_inherit_the_cores_that_the_first_import_has_chosen(serv
     setup = "cores = sorted(os.sched_getaffinity(0)); os.sched_setaffinity(0, cores[:1])\n"
     program = serve(setup=setup + OPENMP).listening()
     assert ask_each(program, "Model.evaluate", "cores") == [sorted(os.sched_getaffinity(0))] * 2
+    assert "the threads of a library" in program.log
 
 
 @pytest.mark.parametrize("folder", ["'kept'", "folder.name"])

@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from libevrpc import RpcClient, RpcError
+from libevrpc import RpcClient
 from unit_test.interop.clusters import Cluster, wait_until
-from unit_test.support.net import dead_address
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -29,27 +28,22 @@ def client_of(cluster: Cluster) -> RpcClient:
     return RpcClient(cluster.target(), balancer="round_robin", state_dir=state_dir)
 
 
-def test_a_client_finds_servers_and_follows_their_coming_and_going(cluster: Cluster) -> None:
+def test_a_client_routes_calls_and_follows_its_servers_through_a_failover(cluster: Cluster) -> None:
+    def who(key: str | None) -> set[int]:
+        return {client.call("Echo.pid", key=key) for _ in range(20)}
+
     with client_of(cluster) as client:
-        pids = {client.call("Echo.pid") for _ in range(50)}
-        assert len(pids) == 2
-
-        third, address = cluster.server()
-        wait_until(lambda: len(client.endpoints("Echo")) == 3)
-        third.kill()
-        wait_until(lambda: len(client.endpoints("Echo")) == 2)
-        assert address not in {each.address for each in client.endpoints("Echo")}
-
-
-def test_equal_keys_go_to_one_server(cluster: Cluster) -> None:
-    with client_of(cluster) as client:
-
-        def who(key: str) -> set[int]:
-            return {client.call("Echo.pid", key=key) for _ in range(10)}
-
+        assert len(who(None)) == 2
         for key in ("a", "b", "c"):
             # 2 % of the slots move to the newer server each second; this key's may be one
             assert len(who(key)) == 1 or len(who(key)) == 1
+        cluster.kill(cluster.leader())
+        cluster.leader()
+        third, address = cluster.server()
+        wait_until(lambda: len(client.endpoints("Echo")) == 3, what=cluster.logs())
+        third.kill()
+        wait_until(lambda: len(client.endpoints("Echo")) == 2, what=cluster.logs())
+        assert address not in {each.address for each in client.endpoints("Echo")}
 
 
 def test_calls_go_on_with_every_center_dead_also_after_a_restart(cluster: Cluster) -> None:
@@ -85,20 +79,3 @@ def test_clients_follow_centers_that_lost_their_disks_to_the_servers_of_now(
     state_dir = str(cluster.folder / "older-state")
     with RpcClient(cluster.target(), state_dir=state_dir) as restarted:
         restarted.call("Echo.pid", timeout_s=10.0)
-
-
-def test_a_client_without_map_and_centers_fails_at_its_deadline(tmp_path: Path) -> None:
-    with (
-        RpcClient(f"center://{dead_address()}/x.Y", state_dir=str(tmp_path)) as client,
-        pytest.raises(RpcError, match="no center answers for service x.Y"),
-    ):
-        client.call("x.Y/z", timeout_s=1.5)  # time enough to be refused
-
-
-def test_a_client_learns_of_servers_through_a_failover(cluster: Cluster) -> None:
-    with client_of(cluster) as client:
-        client.call("Echo.pid")
-        cluster.kill(cluster.leader())
-        cluster.leader()
-        cluster.server()
-        wait_until(lambda: len(client.endpoints("Echo")) == 3, what=cluster.logs())

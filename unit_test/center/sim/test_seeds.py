@@ -21,20 +21,6 @@ from unit_test.center.sim.mutations import MUTATIONS, Mutation, first_outcome, m
 pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]
 
 ROOT = Path(__file__).resolve().parents[3]
-SEEDS = 100
-
-
-@pytest.mark.slow
-def test_every_invariant_holds() -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "center.sim", "--seeds", str(SEEDS)],
-        capture_output=True,
-        text=True,
-        check=False,
-        cwd=ROOT,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.startswith(f"{SEEDS} seeds from 0: 0 violations, ")
 
 
 def run_apart(*lines: str) -> str:

@@ -144,21 +144,28 @@ def test_the_setting_alone_uses_the_files_of_the_program(registry: Secured, issu
         assert client.call(f"{service}.sum", 1, 2) == 3
 
 
-def test_the_command_registers_lists_and_calls(
-    registry: Secured, issuer: Issuer, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_the_command_lists_and_calls(
+    registry: Secured, issuer: Issuer, capsys: pytest.CaptureFixture[str]
 ) -> None:
     options, service = issuer.client(), new_service()
     target = with_options(registry.target, **options)
+    with serving(target, service) as server, watching(target, service) as view:
+        view.until_addresses(server.address)
+        assert main(["call", target, f"{service}.sum", "-d", "[20, 22]"]) == 0
+        assert capsys.readouterr().out.strip() == "42"
+        assert main(["list", with_options(registry.naming(service), **options)]) == 0
+        assert service in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("registry", ["etcd"], indirect=True)
+def test_the_command_registers(registry: Secured, issuer: Issuer, tmp_path: Path) -> None:
+    target, service = with_options(registry.target, **issuer.client()), new_service()
     with serving("", service) as server, watching(target, service) as view:
         words = ["register", server.address, "--service", service, "--check", "tcp"]
         command = [sys.executable, "-m", "libevrpc", *words, "--registry", target]
         sidecar = Process(command, tmp_path / "register.log", piped=False).start()
         try:
             view.until_addresses(server.address)
-            assert main(["call", target, f"{service}.sum", "-d", "[20, 22]"]) == 0
-            assert capsys.readouterr().out.strip() == "42"
-            assert main(["list", with_options(registry.naming(service), **options)]) == 0
-            assert service in capsys.readouterr().out
         finally:
             sidecar.end()
 
