@@ -80,7 +80,8 @@ def test_run_raises_after_the_lifespan_has_ended(during_start):
 
 
 def test_a_child_is_replaced_in_place_of_a_stop(rpc_serve):
-    served = rpc_serve(Feed(), edition="0.4")
+    served = rpc_serve(feed := Feed(), edition="0.4")
+    feed.may_return.set()
     reasons = []
     parts_of(served.server).state.replace_child = reasons.append
     served.client.call("Feed.lose")
