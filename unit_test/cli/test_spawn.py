@@ -66,12 +66,11 @@ def ask_each(program, *words):
     ("setup", "reason"),
     [
         (THREAD, "the program's threads (feeder)"),
-        (OPENMP, "the threads of a library"),
         ("pool = ProcessPoolExecutor(1)", "process pool"),
         ("pool = ProcessPoolExecutor(1); pool.submit(int).result()", "threads"),
         ("device = libevrpc.process_index()", "process_index()"),
     ],
-    ids=["thread", "openmp", "pool", "used-pool", "index"],
+    ids=["thread", "pool", "used-pool", "index"],
 )
 def test_auto_spawns_where_a_fork_is_unsafe_and_logs_why(serve, setup, reason):
     program = serve(setup=setup).listening()
@@ -220,6 +219,7 @@ def test_children_do_not_inherit_the_cores_that_the_first_import_has_chosen(serv
     setup = "cores = sorted(os.sched_getaffinity(0)); os.sched_setaffinity(0, cores[:1])\n"
     program = serve(setup=setup + OPENMP).listening()
     assert ask_each(program, "Model.evaluate", "cores") == [sorted(os.sched_getaffinity(0))] * 2
+    assert "the threads of a library" in program.log
 
 
 @pytest.mark.parametrize("folder", ["'kept'", "folder.name"])
@@ -406,12 +406,16 @@ def test_restarts_follow_a_link_to_the_next_release(tmp_path, monkeypatch, start
 
 
 def test_a_handler_of_the_program_keeps_sighup(serve):
-    setup = "import signal; signal.signal(signal.SIGHUP, lambda *_: Path('own-1').touch())"
+    setup = """
+import signal
+def own(*_):  # A handler of libevrpc could call this one, and restart the children as well.
+    Path(f"own-{signal.getsignal(signal.SIGHUP) is own:d}").touch()
+signal.signal(signal.SIGHUP, own)
+"""
     program = serve(setup=setup).listening()
     program.process.send_signal(signal.SIGHUP)
     wait_until(lambda: program.noted("own"))
-    threading.Event().wait(0.7)  # A restart would begin within half a second.
-    assert "replacing" not in program.log
+    assert program.noted("own") == {1}
 
 
 def test_a_terminal_that_is_closed_ends_the_server(serve, tmp_path):

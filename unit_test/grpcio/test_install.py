@@ -413,15 +413,21 @@ def test_the_wait_for_a_connection_raises_the_error_of_a_refused_stream(run):
     """Google's clients retry only such an error, and not one that the first read raises."""
     program = """
         import threading
+        begun, awaited = threading.Event(), threading.Event()
 
         def refuse(request, context):
-            threading.Event().wait(0.2)
+            begun.set()
+            awaited.wait(20)
             context.abort(grpc.StatusCode.UNAVAILABLE, "later")
 
         async def main():
             async with grpc.aio.insecure_channel(address) as channel:
+                call = channel.unary_stream("/t.T/M")(b"")
+                waiting = asyncio.create_task(call.wait_for_connection())
+                await asyncio.to_thread(begun.wait, 20)
+                awaited.set()
                 try:
-                    await channel.unary_stream("/t.T/M")(b"").wait_for_connection()
+                    await waiting
                 except grpc.RpcError as error:
                     print(error.details())
 
@@ -518,18 +524,20 @@ def test_what_programs_observe_beside_the_calls_is_as_on_grpcio(run):
         logging.basicConfig(level=logging.INFO, stream=sys.stdout)
         ends, hold = queue.SimpleQueue(), threading.Event()
 
-        def read(requests):
+        def read(requests, ended):
+            ended.wait(10)
             try:
                 ends.put([*requests])
             except grpc.RpcError:
                 ends.put("error")
 
         def answer_early(requests, context):
-            if next(requests) == b"hold":
-                ended = threading.Event()
-                if context.add_callback(ended.set):
-                    ended.wait(10)
-            threading.Timer(0.2, read, [requests]).start()
+            first, ended = next(requests), threading.Event()
+            if not context.add_callback(ended.set):
+                ended.set()
+            if first == b"hold":
+                ended.wait(10)
+            threading.Thread(target=read, args=[requests, ended]).start()
             return b""
 
         def requests(first):

@@ -224,29 +224,25 @@ def test_calls_are_not_logged_by_default(serving: Serving, lines: Lines) -> None
 
 
 SERVER = """
-import signal, sys, threading
+import sys, threading
 from libevrpc import RpcClient, RpcServer
 from libevrpc.logqueue import install
 install(sys.argv[1], "server")
 server = RpcServer("127.0.0.1:0", log_calls=True, drain_s=10.0)
 entered = threading.Event()
 class Foo:
-    def slow(self):
+    def slow(self, controller):
         entered.set()
-        threading.Event().wait(0.2)
+        controller.wait_stopping()
         return 1
 server.add_object(Foo())
 server.start()
 client = RpcClient(server.address)
-call = client.future("Foo.slow")
-before = signal.getsignal(signal.SIGTERM)
+call = client.future("Foo.slow", timeout_s=60)
 def ready():
     entered.wait()
-    while signal.getsignal(signal.SIGTERM) is before:  # run() has not come so far
-        threading.Event().wait(0.01)
     print("ready", flush=True)
-threading.Thread(target=ready).start()
-server.run()
+server.run(started=ready)
 """
 CLIENT = """
 import sys, threading
