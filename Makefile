@@ -46,8 +46,8 @@ export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 help:
 	@echo 'make demo         run a cluster under load, and kill its centers and servers'
-	@echo 'make test         run the tests, except those marked slow; COVERAGE=1 runs both kinds, with the coverage gates'
-	@echo 'make test-full    run the slow tests too, most of which start whole clusters, and the sample with a model'
+	@echo 'make test         run the quick tests, which cover every feature and protocol'
+	@echo 'make test-full    run the slow tests too, and the sample with a model; COVERAGE=1 checks the coverage gates'
 	@echo 'make test-plane   test the data plane in C, also with sanitizers'
 	@echo 'make test-threads test on free-threaded Python: the contract suite, the races, and threads on several cores'
 	@echo 'make test-faults  test centers that are cut off, frozen and flooded (as root)'
@@ -112,10 +112,13 @@ $(VENV)/.collected: $(STAMP)
 	@touch $@
 
 test: SUITE += $(if $(COVERAGE),,-m 'not slow')
-test: MINUTES = $(if $(COVERAGE),twenty-five,fifteen)
+test: MINUTES = $(if $(COVERAGE),twenty-five,four)
 test-full: MINUTES = twenty-five
+# The sample with a model adds no coverage, and needs a download.
+ifndef COVERAGE
 test-full: export LIBEVRPC_TEST_MODEL := 1
 test-full: $(VENV)/.for-embeddings
+endif
 test test-full: $(VENV)/.collected
 	@$(if $(ARGS),,echo 'running the tests: up to $(MINUTES) minutes on two cores' >&2)
 	@$(if $(COVERAGE),$(BIN)/coverage erase)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Run tests on several interpreters at once: those that need no socket, process or long time, unless
+# Run tests on several interpreters at once: those that need no socket, process or simulator, unless
 # the arguments select others. Each gets one process, because every further one would compile and
 # collect all tests again.
 # Usage: tools/checks/test_all.sh "PYTHON ..." [pytest arguments]
@@ -10,7 +10,7 @@ shift
 
 # Prints at its end, so that the outputs do not mix.
 run() {
-  local folder status=0 niceness=0 oldest_only=() marks='live or virtual or sim or slow'
+  local folder status=0 niceness=0 oldest_only=() marks='live or virtual or sim'
   # These compute for long and use only the plain language, so the oldest Python and `make test` suffice.
   if "$1" -c 'import sys; sys.exit(sys.version_info < (3, 12))'; then
     oldest_only=(--ignore=unit_test/{balancing,center,cluster,protocols,tools}

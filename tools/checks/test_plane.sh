@@ -34,7 +34,7 @@ if [ $# = 0 ]; then
   # These depend most on the interpreter: on its C API, its futures, asyncio and its bytecode.
   newest=$(tools/checks/venv_for.sh 3.15)
   require_plane "$newest"
-  "$newest" "${pytest[@]}" -m 'live and not slow' unit_test/native \
+  "$newest" "${pytest[@]}" -m live unit_test/native \
     unit_test/{client/test_futures,call/test_async,call/test_intercepted_replies,contract/test_clients}.py
 fi
 

@@ -11,6 +11,6 @@ state=$("$python" -m libevrpc --version)
 echo "$state"
 [[ $state = *$'data plane: C for frames and headers\nGIL: off' ]]
 
-[ $# != 0 ] || set -- -m 'not slow' unit_test/{contract,native,parallel,races} \
+[ $# != 0 ] || set -- unit_test/{contract,native,parallel,races} --ignore unit_test/contract/test_run.py \
   unit_test/server/test_{asyncio_reads,stuck,workers}.py
 "$python" -m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder "$@"

@@ -11,7 +11,7 @@ Python and in C alike:
 
 So a new rule in `screen` or `record` needs its condition in a function of this file. The flags are
 stored, and code that changes an input calls `update_shortcut` of the policy, table or call.
-unit_test/server/test_shortcuts.py fails if those steps gain a condition, a call or an input.
+Add a case for the rule to unit_test/server/test_shortcuts.py, which compares both paths.
 """
 
 from __future__ import annotations
