@@ -68,6 +68,7 @@ def plain(handler: LogQueue) -> LogQueue:
     return handler
 
 
+@pytest.mark.slow
 def test_every_line_of_many_threads_is_written_in_each_ones_order(
     gate: Gate, log: logging.Logger
 ) -> None:
@@ -203,6 +204,7 @@ def test_a_stream_takes_whole_lines_as_long_as_a_pipe_does() -> None:
     assert min(lengths[:-1]) > select.PIPE_BUF - 100, "as few as can be"
 
 
+@pytest.mark.slow
 def test_nothing_is_lost_at_the_end_of_a_process_nor_in_a_forked_child(tmp_path: Path) -> None:
     code = """
 import logging, os, signal, sys

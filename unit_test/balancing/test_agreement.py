@@ -30,6 +30,7 @@ def test_an_earlier_list_leaves_no_trace_in_the_backups(even):
     assert backups_after(servers[:3], servers) == backups_after(servers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", "abcd")
 def test_the_even_order_is_that_of_the_weighted_distances_around_the_ring(host):
     weights = {1: 1.0, 2: 1.0, 3: 2.0, 4: 40.0}

@@ -318,6 +318,7 @@ def spent(balancer: Balancer, hanging: set[Endpoint], until_s: float) -> dict[En
     return times
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(BALANCERS.keys() - {"lars"}))  # that probes with calls
 def test_a_server_whose_handlers_hang_gets_few_calls_though_it_answers_pings(name: str) -> None:
     assert spent(made(name), {C}, until_s=300.0)[C] < 20.0
@@ -385,6 +386,7 @@ def test_a_name_makes_its_balancer() -> None:
     assert type(balancer_named("vnode", random.Random(1))) is VnodeBalancer
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     st.sampled_from(sorted(BALANCERS)),

@@ -37,6 +37,7 @@ def steps_of(call, times):
     return steps
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize(
@@ -64,6 +65,7 @@ def test_one_heavy_server_does_not_lengthen_the_search_for_even_keys():
     assert steps(1000) < 3 * steps_of(caller("p2c", Case(), 10, "even_keys"), 1)
 
 
+@pytest.mark.slow
 def test_keys_and_candidates_are_those_of_the_last_release(tmp_path, capsys):
     python, variables = python_with(unpacked("34c4a97c", tmp_path))
     released = subprocess.check_output([*python, choice_history.__file__], env=variables, text=True)

@@ -132,6 +132,7 @@ def test_weight_changes_the_value_but_not_the_address() -> None:
     assert EndpointSet((light,)) != EndpointSet((heavy,))
 
 
+@pytest.mark.slow
 @given(st.text(max_size=40) | st.from_regex(r"[\[\]a-z0-9.:/-]{1,30}", fullmatch=True))
 def test_any_text_is_an_endpoint_or_a_config_error(text: str) -> None:
     try:

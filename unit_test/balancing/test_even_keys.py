@@ -31,11 +31,13 @@ def owners(balancer, keys=2000, tried=()):
     return [balancer._pick_(0.0, b"user %d" % number, tried).port for number in range(keys)]
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 def test_the_busiest_of_100_servers_is_near_the_mean():
     assert max(Counter(owners(made(servers([1] * 100)), 100_000)).values()) < 1150
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 @pytest.mark.parametrize("weights", [[1, 1.4, 0.75, 0], [100, 300], [0.001, 0.02]])
 def test_keys_follow_the_exact_weights(weights):
@@ -65,6 +67,7 @@ def test_the_order_is_a_fixed_function_of_key_addresses_and_weights():
         assert list(dict.fromkeys(order.addresses(key))) == [address for _, address in expected]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [10, MEMBERS_OF_LARGE_RING])
 def test_keys_move_only_to_a_server_that_joins(count):
     endpoints = servers([1] * count + [20])
@@ -72,6 +75,7 @@ def test_keys_move_only_to_a_server_that_joins(count):
     assert {new for old, new in pairs if old != new} == {count + 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["set aside", "drained", "full", "tried", "another zone"])
 def test_the_keys_of_an_unusable_server_spread_as_if_it_had_left(cause):
     first, *rest = (replace(each, tags=("near",), limit=1) for each in servers([1] * 10))

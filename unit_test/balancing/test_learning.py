@@ -91,6 +91,7 @@ def test_quick_errors_of_any_kind_neither_attract_calls_nor_repel_them_without_e
         assert 450 < calls < 550
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["p2c", "round_robin"])
 @pytest.mark.parametrize("rate", [3, 300])
 def test_of_two_servers_a_failing_one_is_ejected_and_returns(name, rate):

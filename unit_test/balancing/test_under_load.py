@@ -32,6 +32,7 @@ def goodput(limiter, workers, work_s, loads):
     return shares
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "work_s"), [(1, 0.01), (4, 0.02), (8, 0.002), (100, 0.1)])
 @pytest.mark.parametrize("first", [0.3, 3])
 def test_auto_keeps_the_goodput_at_three_times_the_capacity(workers, work_s, first):

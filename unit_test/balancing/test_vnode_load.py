@@ -43,6 +43,7 @@ def calls_of(balancers: list[Balancer], published: ClusterMap) -> Counter[str]:
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3, 10, 50])
 def test_a_loaded_server_gets_fewer_calls_and_the_idlest_is_not_stampeded(count: int) -> None:
     loads = {f"10.0.0.{number}:1": 0.5 for number in range(1, count + 1)}
@@ -54,6 +55,7 @@ def test_a_loaded_server_gets_fewer_calls_and_the_idlest_is_not_stampeded(count:
     assert 1.1 * even[idle] < calls[idle] < 1.7 * even[idle]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mean", [0.3, 0.9])
 @pytest.mark.untraced
 def test_loads_come_together_from_map_to_map(mean: float) -> None:

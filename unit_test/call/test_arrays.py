@@ -45,6 +45,7 @@ def arrays(site):
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tls", "settings"),
     [(False, {}), (True, {}), (False, {"compress": "gzip"}), (False, {"log_calls": True})],
@@ -65,6 +66,7 @@ def test_an_array_has_a_checksum(site, arrays):
     assert proxy.total(ones()) == MIB // 2
 
 
+@pytest.mark.slow
 def test_both_ends_together_hold_one_copy_of_a_borrowed_argument(world, site, arrays, memory_used):
     world.link(site.served.address).bytes_per_s = 100 * MIB
     proxy = site.client().proxy(Arrays, borrow_arrays=True)
@@ -115,6 +117,7 @@ def test_an_asyncio_proxy_borrows_no_arrays(site, arrays):
         site.async_client().proxy(Arrays, borrow_arrays=True)
 
 
+@pytest.mark.slow
 def test_a_result_may_change_once_its_handler_has_returned(world, site, arrays):
     world.link(site.served.address).bytes_per_s = 4 * MIB
     proxy = site.async_client().proxy(Arrays)

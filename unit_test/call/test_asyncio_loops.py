@@ -59,6 +59,7 @@ def background_loop_blocked(client):
         release.set()
 
 
+@pytest.mark.slow
 @BOTH
 def test_calls_need_no_other_thread(site, desk, run, monkeypatch):
     async def main():
@@ -75,6 +76,7 @@ def test_calls_need_no_other_thread(site, desk, run, monkeypatch):
     run(main())
 
 
+@pytest.mark.slow
 @BOTH
 def test_long_messages_pass_in_both_directions(site, desk, run):
     async def main():
@@ -85,6 +87,7 @@ def test_long_messages_pass_in_both_directions(site, desk, run):
     run(main())
 
 
+@pytest.mark.slow
 @BOTH
 def test_loops_and_streams_of_several_threads_share_one_connection(site, desk, run):
     async def calls(name):
@@ -101,6 +104,7 @@ def test_loops_and_streams_of_several_threads_share_one_connection(site, desk, r
     assert site.served.server.statistics().accepted == 1
 
 
+@pytest.mark.slow
 def test_a_reply_that_is_in_time_counts_although_the_loop_is_blocked(site, desk, monkeypatch):
     async def blocked():
         await client.call("Desk.echo", 1)
@@ -154,6 +158,7 @@ def test_a_blocked_loop_delays_no_other(site, desk, run):
     assert run(blocked())
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_a_forked_child_has_loops_and_connections_of_its_own(site, desk):
@@ -193,6 +198,7 @@ def test_a_forked_child_drops_the_parents_coroutine_without_its_locks(site, desk
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_flight", [False, True])
 def test_closed_loops_leave_no_descriptor(site, desk, run, in_flight):
     async def main():
@@ -243,6 +249,7 @@ def test_deadlines_and_cancels_end_awaited_calls(site, desk, run):
     run(main())
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("wire", ["prpc"])  # the only protocol with heartbeats
 def test_heartbeats_go_on_while_the_loop_is_blocked(site, run, monkeypatch):

@@ -77,6 +77,7 @@ def connected(site, **settings):
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True])
 @pytest.mark.parametrize("method", ["worker", "inline", "coroutine"])
 def test_handlers_wait_for_a_slow_reader_without_a_worker(world, site, files, link, method, tls):
@@ -91,6 +92,7 @@ def test_handlers_wait_for_a_slow_reader_without_a_worker(world, site, files, li
     assert files.started == list(range(12))
 
 
+@pytest.mark.slow
 def test_the_replies_of_handlers_that_have_run_are_delivered(site, link):
     client = connected(site)
     futures = [client.future("Files.together", number) for number in range(12)]
@@ -115,6 +117,7 @@ def test_other_methods_go_on_beside_a_burst(world, site, files, link):
     assert [each.result() for each in replies] == [PART] * 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["worker", "coroutine"])
 def test_a_waiting_call_holds_no_place_and_is_no_fault(world, site, method):
     limit = {"concurrency_max": f"Files.{method}=2", "unsent_pause_bytes": MIB}
@@ -139,6 +142,7 @@ def test_a_waiting_call_holds_no_place_and_is_no_fault(world, site, method):
     assert sum(each.calls.history.faults for each in pool_of(site.served.server)) == 0
 
 
+@pytest.mark.slow
 def test_the_wait_for_a_reader_is_no_latency_for_a_limiter(world, site, monkeypatch):
     release, latencies_s = Limiter.release, []
 
@@ -172,6 +176,7 @@ def test_a_waiting_call_is_refused_if_others_have_all_places(world, site):
         assert replies[-1].exception().errno == 2004
 
 
+@pytest.mark.slow
 def test_calls_behind_a_waiting_inline_call_keep_their_order(world, site, files, link):
     client, replies = filled(world, site, "inline")
     notes = [client.future("Files.note", number) for number in range(3)]
@@ -181,6 +186,7 @@ def test_calls_behind_a_waiting_inline_call_keep_their_order(world, site, files,
     assert files.started == ["long"] * 8 + [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_no_one_way_call_is_lost_behind_waiting_inline_calls(world, site, files, link, wire):
     client, replies = filled(world, site, "inline")
     count = 1500 if wire == "prpc" else 20  # beyond calls_per_connection_max
@@ -219,6 +225,7 @@ def test_a_one_way_call_adds_no_reply_and_does_not_wait(world, site, files, link
     assert len(files.started) < 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("side", ["server", "client"])
 @pytest.mark.parametrize("wire", ["prpc"])
 def test_calls_that_wait_for_room_go_on_beside_a_flow_of_short_ones(world, site, files, link, side):
@@ -242,6 +249,7 @@ def test_calls_that_wait_for_room_go_on_beside_a_flow_of_short_ones(world, site,
     is_over = True
 
 
+@pytest.mark.slow
 def test_a_method_with_short_replies_is_not_held_up(world, site, files, link):
     client, replies = filled(world, site, "together")
     world.advance(0.1)
@@ -251,6 +259,7 @@ def test_a_method_with_short_replies_is_not_held_up(world, site, files, link):
     assert [each.result() for each in replies] == [PART] * 8
 
 
+@pytest.mark.slow
 def test_the_connections_of_a_server_share_a_limit_on_their_excess(world, site, link, monkeypatch):
     monkeypatch.setattr(binding, "EXCESS_FACTOR", 4)
     clients = [connected(site, retries_max=0) for _ in range(2)]
@@ -275,6 +284,7 @@ def test_a_peer_that_has_stopped_reading_loses_its_connection(world, site, files
     raw.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc"])
 def test_waiting_calls_hold_few_requests(world, site, files, link):
     client = connected(site)
@@ -286,6 +296,7 @@ def test_waiting_calls_hold_few_requests(world, site, files, link):
     assert [each.result() for each in replies + sizes] == [PART] * 24
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc"])
 def test_empty_requests_count_for_that_limit_too(world, site, link):
     link.bytes_per_s = MIB / 8
@@ -293,6 +304,7 @@ def test_empty_requests_count_for_that_limit_too(world, site, link):
     assert 255 <= site.served.server.statistics().in_flight <= 258
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["grpc"])
 def test_a_grpc_server_reads_on_while_waiting_calls_hold_their_limit(world, site, files, link):
     client = connected(site)
@@ -310,6 +322,7 @@ def test_a_grpc_server_reads_on_while_waiting_calls_hold_their_limit(world, site
 # -- requests ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hedge_after_s", [0, 50])
 def test_blocking_calls_wait_for_room(world, site, link, hedge_after_s):
     client = connected(site, retries_max=0, hedge_after_s=hedge_after_s, **SMALL_ROOM)
@@ -334,6 +347,7 @@ def test_a_future_fails_instead_of_blocking(world, site, link):
     assert {each.exception() and each.exception().errno for each in futures} == {None, 1011}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["future", "oneway"])
 def test_calls_that_never_wait_do_not_starve_a_blocking_call(world, site, link, kind):
     client = connected(site, retries_max=0, **SMALL_ROOM)
@@ -368,6 +382,7 @@ def test_short_one_way_calls_have_room_behind_awaited_long_ones(world, site, fil
     assert files.started == ["short"]
 
 
+@pytest.mark.slow
 def test_short_requests_have_a_limit_too(site, link):
     client = connected(site, retries_max=0, **SMALL_ROOM)
     futures = [client.future("Files.size", PART[:30_000]) for _ in range(200)]
@@ -385,6 +400,7 @@ def test_a_request_that_waits_beyond_its_deadline_is_never_sent(world, site, lin
     assert site.served.server.statistics().calls == 1 + sum(not each.exception() for each in sent)
 
 
+@pytest.mark.slow
 def test_waiting_requests_leave_a_stopping_server(world, site, files, link):
     client = connected(site, retries_max=0, **SMALL_ROOM)
     link.bytes_per_s = MIB / 16

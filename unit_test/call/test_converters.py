@@ -61,6 +61,7 @@ def warnings_in(caplog):
 # -- the mark ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edition", EDITIONS)
 @pytest.mark.parametrize("spelling", [through_a_helper, delegating, managed])
 def test_a_converter_gets_the_result_however_it_is_written(rpc_serve, caplog, edition, spelling):
@@ -145,6 +146,7 @@ def committed_by_a_helper(db, call):
     sqlite3.Connection.commit(db)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["get", "wait"])
 @pytest.mark.parametrize("transaction", [audited, committed_by_a_helper])
 @pytest.mark.parametrize(("edition", "committed"), [("0.3", 1), ("0.4", 0)])
@@ -172,6 +174,7 @@ def test_the_reply_is_the_result_as_the_handler_returned_it(rpc_serve):
     assert (served.client.call("Source.get"), order.id) == ({"id": 0}, 7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
 def test_a_reply_is_encoded_again_only_for_an_interceptor_that_uses_it(rpc_serve, wire):
     runs = []
@@ -225,6 +228,7 @@ class Listed(pydantic.BaseModel, from_attributes=True):
     items: list[int]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
 @pytest.mark.parametrize(
     ("hint", "kind"), [(Page, Page), (Listed, dict), (Listed, SimpleNamespace)]
@@ -264,6 +268,7 @@ def test_an_interceptor_keeps_the_controller_of_a_call_that_has_ended(rpc_serve)
 # -- the log of the guesses -------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edition", ["0.3", "0.4"])
 @pytest.mark.parametrize("spelling", [through_a_helper, delegating, managed])
 def test_the_log_names_one_that_is_denied_a_result_once(rpc_serve, caplog, spelling, edition):

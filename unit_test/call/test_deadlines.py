@@ -43,6 +43,7 @@ def expires():
     return pytest.raises(RpcError, match="DEADLINE_EXCEEDED")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True])
 def test_a_call_may_use_all_its_time_and_no_more(world, work, call, tls):
     assert call("Work.run", 2.99, timeout_s=3) == 2.99
@@ -52,6 +53,7 @@ def test_a_call_may_use_all_its_time_and_no_more(world, work, call, tls):
     assert work.cancelled
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connected", [False, True])
 def test_the_deadline_needs_no_answer_of_the_server(world, site, call, connected):
     if connected:
@@ -61,6 +63,7 @@ def test_the_deadline_needs_no_answer_of_the_server(world, site, call, connected
         call("Work.run", 0, timeout_s=0.7)
 
 
+@pytest.mark.slow
 def test_a_call_that_expires_during_the_dial_is_never_sent(world, site, work, call):
     world.link(site.served.address).delay_s = 0.3
     with expires():
@@ -76,6 +79,7 @@ def test_a_dial_has_a_time_limit_of_its_own(world, site, work):
         client.call("Work.run", 0)
 
 
+@pytest.mark.slow
 def test_a_late_reply_is_dropped_and_the_connection_goes_on(world, site, call):
     link = world.link(site.served.address)
     call("Work.run", 0)
@@ -129,6 +133,7 @@ class Store:
         self.values.append(value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc"])
 @pytest.mark.parametrize("has_hello", [False, True])
 def test_calls_that_expire_on_a_stalled_link_do_not_run(world, site, has_hello):

@@ -50,6 +50,7 @@ def connect(request):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("known", [1, 2, 3])
 def test_the_nearest_known_class_arrives_with_its_own_fields(connect, known):
     errors = (ShopError, StockError, SoldOutError)[:known]

@@ -33,6 +33,7 @@ def read(call, count):
     assert len(list(itertools.islice(call, count))) == count
 
 
+@pytest.mark.slow
 def test_a_handler_waits_for_its_reader_while_other_calls_go_on(world, site, handler, wire):
     stub = site.client().stub(KINDS)
     with stub.Down(message()) as call:
@@ -64,6 +65,7 @@ def test_a_client_waits_for_a_handler_that_does_not_read(world, site, wire):
     assert WINDOW_BLOCKS[wire] <= early <= 2 * WINDOW_BLOCKS[wire] + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True])
 def test_streams_fill_a_slow_link_in_both_directions(world, site, handler, tls):
     link = world.link(site.served.address)
@@ -76,6 +78,7 @@ def test_streams_fill_a_slow_link_in_both_directions(world, site, handler, tls):
         read(call, 40)
 
 
+@pytest.mark.slow
 def test_a_stream_goes_on_after_a_cut_and_fails_at_a_disconnect(world, site, handler):
     link = world.link(site.served.address)
     call = site.client().stub(KINDS).Down(message())
@@ -91,6 +94,7 @@ def test_a_stream_goes_on_after_a_cut_and_fails_at_a_disconnect(world, site, han
         assert handler.ended.get() == "down"
 
 
+@pytest.mark.slow
 def test_streams_sleep_on_a_crowded_connection_and_go_on_once_it_has_room(world, site, handler):
     def send_two(call):
         call.send(message(BLOCK * 4))
@@ -115,6 +119,7 @@ def test_streams_sleep_on_a_crowded_connection_and_go_on_once_it_has_room(world,
 # -- windows that grow ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["down", "up"])
 @pytest.mark.parametrize("blocks", [1, 16], ids=["64KiB", "1MiB"])
 def test_a_window_grows_until_the_link_is_the_limit(world, site, direction, blocks):
@@ -137,6 +142,7 @@ def test_a_window_grows_until_the_link_is_the_limit(world, site, direction, bloc
             assert len(list(stub.Down(message()))) == len(messages)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", ["down", "up"])
 def test_a_stream_begins_with_the_window_of_an_ended_one(world, site, wire, direction):
     def blocks():
@@ -172,6 +178,7 @@ def test_a_stream_begins_with_the_window_of_an_ended_one(world, site, wire, dire
     assert 62 <= count_unread() <= 64 + UNSENT_BLOCKS + 2
 
 
+@pytest.mark.slow
 def test_a_download_uses_the_window_of_an_ended_one_in_its_first_round_trip(world, site):
     class Short(Kinds):
         def down(self, request, controller):
@@ -192,6 +199,7 @@ def test_a_download_uses_the_window_of_an_ended_one_in_its_first_round_trip(worl
         assert len(list(stub.Down(message(b"48")))) == 48
 
 
+@pytest.mark.slow
 def test_stopped_readers_stay_within_the_budget_of_their_connection(world, site, wire):
     site.serve(handler := AsyncKinds())
     world.link(site.served.address).delay_s = 0.1
@@ -207,6 +215,7 @@ def test_stopped_readers_stay_within_the_budget_of_their_connection(world, site,
             stub.One(message())
 
 
+@pytest.mark.slow
 def test_the_connections_of_a_server_share_a_budget_and_give_it_back(world, site):
     class Stopping(AsyncKinds):
         async def up(self, requests):
@@ -249,6 +258,7 @@ def test_stopped_uploads_leave_room_for_calls(world, site):
 # -- round trips ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True])
 def test_calls_on_a_used_connection_take_one_round_trip(world, site, handler, tls):
     world.link(site.served.address).delay_s = 0.25
@@ -316,6 +326,7 @@ def test_the_first_send_raises_the_refusal_of_its_call(world, site, handler):
         call.send(message(b"a"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc"])
 @pytest.mark.parametrize(("eager", "left"), [(False, 9), (True, 0)])
 def test_a_refusal_takes_one_item_of_an_iterator_unless_eager(world, site, handler, eager, left):

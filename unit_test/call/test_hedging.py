@@ -68,6 +68,7 @@ def ask(request, world, client_of):
         yield call
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("times_s", "winner"), [((6, 2), 1), ((3, 6), 0)])
 def test_the_first_answer_wins_and_the_other_try_is_cancelled(world, ask, times_s, winner):
     replicas = [Replica(world, each) for each in (*times_s, 0)]
@@ -80,6 +81,7 @@ def test_the_first_answer_wins_and_the_other_try_is_cancelled(world, ask, times_
     assert replicas[2].ends == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first_fails", "answer_s"), [(True, 5), (False, 4)])
 def test_a_failed_try_leaves_the_call_to_the_other(world, ask, first_fails, answer_s):
     replicas = [Replica(world, 4), Replica(world, 2, fails=True)]
@@ -89,11 +91,13 @@ def test_a_failed_try_leaves_the_call_to_the_other(world, ask, first_fails, answ
         assert ask(*replicas) == 4
 
 
+@pytest.mark.slow
 def test_the_call_fails_with_the_last_of_its_tries(world, ask):
     with world.takes(4), pytest.raises(RpcError, match="failed after 4 s"):
         ask(Replica(world, 4, fails=True), Replica(world, 1, fails=True))
 
 
+@pytest.mark.slow
 def test_both_tries_have_the_deadline_of_the_call(world, ask):
     replicas = [Replica(world, 60), Replica(world, 60)]
     with world.takes(8), pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
@@ -102,6 +106,7 @@ def test_both_tries_have_the_deadline_of_the_call(world, ask):
     assert [each.ends for each in replicas] == [[("cancelled", 8)]] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("times_s", "idempotent"),
     [((0.9, 0), True), ((3, 0), False), ((3,), True)],

@@ -10,7 +10,7 @@ from libevrpc import RpcClient, RpcError, StatusCode
 from unit_test.support.rpc import WAIT_S
 from unit_test.support.streams import KINDS, message
 
-pytestmark = pytest.mark.virtual
+pytestmark = [pytest.mark.virtual, pytest.mark.slow]
 
 
 class Back:

@@ -73,6 +73,7 @@ def long_metadata():
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 @pytest.mark.parametrize("make", [lambda: None, lambda: "x" * 300_000, long_metadata])
 def test_interceptors_and_the_log_get_the_callers_error(rpc_serve, caplog, wire, make):
@@ -109,6 +110,7 @@ def test_the_result_of_a_one_way_call_fails_nothing(rpc_serve):
         assert seen.take() == "unread"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["get", "wait"])
 @pytest.mark.parametrize(
     "spoil",
@@ -296,6 +298,7 @@ class OrderModel(pydantic.BaseModel):
     id: int
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["get", "wait"])
 @pytest.mark.parametrize("kind", [Order, OrderModel, dict])
 def test_an_id_that_a_commit_assigns_is_sent(rpc_serve, kind, method):

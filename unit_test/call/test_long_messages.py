@@ -58,6 +58,7 @@ def race(monkeypatch):
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
 @pytest.mark.parametrize(("factor", "dropped"), [(32, 0), (0.1, 1)])
 def test_replies_that_race_for_room(race, rpc_serve, monkeypatch, wire, factor, dropped):

@@ -104,6 +104,7 @@ def error_of(client, *arguments):
     return caught.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 @pytest.mark.parametrize("kind", [Relay, AsyncRelay])
 @pytest.mark.parametrize("hops", [1, 3])
@@ -147,6 +148,7 @@ def test_an_escaped_error_is_logged_with_traceback_and_address_at_a_bounded_rate
     assert [each.rpartition("=")[2] for each in caplog.messages] == ["1", "1", "20"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("what", "code", "is_refusal"),
     [
@@ -195,6 +197,7 @@ def test_a_declared_exception_passes_without_a_log_entry(rpc_serve, caplog):
     assert not caplog.records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "status", "errors", "causes"),
     [
@@ -218,6 +221,7 @@ def test_a_failure_is_counted_for_the_dependency_or_the_handler(
     assert [e.cause for loop in parts.threads.pool for e in loop.calls.history.causes] == causes
 
 
+@pytest.mark.slow
 def test_names_that_callers_choose_cannot_fill_the_counts(chain):
     client = chain(Relay)
     for number in range(TARGETS_MAX + 10):

@@ -68,6 +68,7 @@ def occupied(world, site, seconds=1, **settings):
     return client, first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True])
 def test_awaited_calls_get_their_places_in_order(world, site, pages, tls):
     client = site.async_client(**ONE_PLACE)
@@ -102,6 +103,7 @@ def test_a_one_way_call_of_mprpc_keeps_its_place_until_its_connection_ends(world
         assert echo(request("c")).response == "c"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["blocking", "stream", "broadcast", "hedged"])
 @pytest.mark.parametrize("padding", [0, 100_000])
 def test_a_request_carries_the_time_that_is_left(world, site, pages, kind, padding):
@@ -174,6 +176,7 @@ def test_an_interrupted_caller_leaves_the_queue(world, site, pages, monkeypatch)
     assert pages.started == [first.result(), "last"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
 @pytest.mark.parametrize("ending", ["expiry", "cancel"])
 @pytest.mark.parametrize("after_s", [0.3, 0.9], ids=["before the hello", "after the hello"])

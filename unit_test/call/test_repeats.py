@@ -103,6 +103,7 @@ def test_inner_interceptors_run_for_each_repetition_and_outer_ones_once(call_thr
     ]
 
 
+@pytest.mark.slow
 def test_a_call_is_repeated_up_to_16_times(call_through, vault):
     assert call_through(repeating(16)) == 17
     vault.tokens.clear()

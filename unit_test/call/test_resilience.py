@@ -20,6 +20,7 @@ def client_of(servers, **settings):
     return RpcClient(target, balancer="round_robin", timeout_s=WAIT_S, **settings)
 
 
+@pytest.mark.slow
 def test_a_server_whose_handlers_fail_is_ejected_and_returns(world, rpc_serve):
     bad, *_ = servers = [rpc_serve(Foo(), concurrency_max="auto") for _ in range(3)]
     bad.faults.refuse(code=StatusCode.INTERNAL)

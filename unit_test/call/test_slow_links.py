@@ -60,6 +60,7 @@ def token_file(tmp_path):
     return str(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tls", [False, True])
 @pytest.mark.parametrize(
     "long", ["first reply", "blocking request", "future's request", "messages"]
@@ -85,6 +86,7 @@ def test_a_long_message_delays_no_short_call(world, site, long, tls):
     assert call.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc"])
 @pytest.mark.parametrize("eager", [False, True])
 @pytest.mark.parametrize("style", ["futures", "awaited"])
@@ -156,6 +158,7 @@ def test_a_first_eager_request_learns_of_a_bad_token(site, token_file, tmp_path,
         client.call("Files.write", bytes(8 * MIB))
 
 
+@pytest.mark.slow
 def test_a_stream_takes_turns_with_long_replies(world, site):
     client = slow_client(world, site, 2 * MIB)
     client.call("Files.read", 0)
@@ -165,6 +168,7 @@ def test_a_stream_takes_turns_with_long_replies(world, site):
     assert [len(each.result()) for each in replies] == [2 * MIB] * 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("long", ["reply", "responses", "request", "requests"])
 def test_short_calls_that_fill_the_link_leave_a_share_to_a_long_one(world, site, wire, long):
     size = 4000 if wire == "grpc" else 20 * KIB  # longer ones take turns over gRPC
@@ -193,6 +197,7 @@ def test_short_calls_that_fill_the_link_leave_a_share_to_a_long_one(world, site,
     is_over = True
 
 
+@pytest.mark.slow
 def test_a_cancelled_upload_frees_the_link(world, site):
     client = slow_client(world, site, MIB)
     client.call("Files.read", 0)
@@ -204,6 +209,7 @@ def test_a_cancelled_upload_frees_the_link(world, site):
         assert client.call("Files.write", bytes(MIB)) == MIB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["cancel", "deadline"])
 def test_abandoned_replies_free_the_link(world, site, cause):
     client = slow_client(world, site, 2 * MIB)
@@ -231,6 +237,7 @@ def test_tcp_does_not_end_a_connection_whose_server_has_stopped_reading(site, mo
 # -- progress is life -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_token", [False, True])
 @pytest.mark.parametrize("is_first", [False, True])
 def test_a_steady_upload_outlasts_all_time_limits(world, site, token_file, has_token, is_first):

@@ -92,6 +92,7 @@ def slow_link(world):
     return slow_down
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["plain", "tls", "left open", "beside a call", "old connection"])
 def test_a_closing_client_delivers_a_stream(rpc_serve, slow_link, caplog, way):
     ours = theirs = None
@@ -127,6 +128,7 @@ def test_a_closing_asyncio_client_delivers_a_stream(rpc_serve, slow_link):
     assert files.seen.get(timeout=WAIT_S) == (16, StatusCode.OK)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "tinyrpc"])
 def test_a_closing_client_delivers_oneway_calls(rpc_serve, slow_link, wire):
     served = rpc_serve(files := Files())
@@ -139,6 +141,7 @@ def test_a_closing_client_delivers_oneway_calls(rpc_serve, slow_link, wire):
     assert [files.seen.get(timeout=WAIT_S) for _ in range(33)] == [len(BLOCK)] * 33
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["grpc", "mprpc"])
 def test_a_closing_client_waits_for_oneway_calls_that_its_end_would_cancel(
     rpc_serve, slow_link, wire

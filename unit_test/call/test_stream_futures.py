@@ -27,6 +27,7 @@ def source():
     made.put(None)
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("kind", [Kinds, AsyncKinds])
 def test_the_future_of_an_upload_is_returned_before_its_requests(site, kind, source):
@@ -150,6 +151,7 @@ def test_later_metadata_does_not_change_the_initial_metadata(site, greeter, word
     assert call.initial_metadata(0.0).keys() & {"hello", "bye"} == {"hello"}
 
 
+@pytest.mark.slow
 @BOTH
 def test_initial_metadata_can_be_awaited_before_the_first_request(site, greeter, run):
     async def main():
@@ -170,6 +172,7 @@ def test_a_wait_for_initial_metadata_may_time_out_and_the_call_goes_on(site, gre
     assert [each.value for each in call] == [b"a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [b"a wait", b"fail", b""])
 def test_without_initial_metadata_a_response_or_the_end_ends_the_wait(site, greeter, words):
     async def main():

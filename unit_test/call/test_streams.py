@@ -35,6 +35,7 @@ def values(call):
     return [each.value for each in call]
 
 
+@pytest.mark.slow
 def test_all_kinds(served):
     stub, controller = served.stub, ClientController()
     assert values(stub.Down(message(b"a b"), metadata={"k": "v"}, controller=controller)) == [
@@ -93,6 +94,7 @@ def test_errors_follow_the_messages(served):
             list(method(1 / each for each in [0]))
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 @pytest.mark.parametrize("end", ["cancel", "drop", "expire", "close"])
 def test_a_slow_reader_holds_the_sender_and_its_end_leaves_nothing(world, served, end):
@@ -114,6 +116,7 @@ def test_a_slow_reader_holds_the_sender_and_its_end_leaves_nothing(world, served
     wait_until(lambda: not served.server.statistics().in_flight)
 
 
+@pytest.mark.slow
 def test_many_streams_share_a_crowded_connection(rpc_serve, monkeypatch):
     monkeypatch.setattr(binding, "CROWDED_BYTES", 0)
     stub = rpc_serve(AsyncKinds()).async_client.stub(KINDS)

@@ -198,6 +198,7 @@ def check_reader_and_writer(node, reader, writer):
                 stub.Goodbye(GoodbyeRequest(address=request.address))
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_a_child_process_checks_tokens_in_every_protocol(folder, caplog):
     rules = {"Stock": ["stock", "ops"], "*": "ops"}

@@ -389,6 +389,7 @@ print("alive", bus.counts.junk)
 """A center that does not read while a connection floods it, sends a ping and is reset."""
 
 
+@pytest.mark.slow
 def test_the_reset_of_a_flooding_connection_does_not_end_the_process(
     ports: tuple[int, int],
 ) -> None:
@@ -468,6 +469,7 @@ def test_each_address_of_a_name_is_dialled_until_one_answers(
             second.close()
 
 
+@pytest.mark.slow
 def test_a_center_that_moved_is_found_by_its_name(
     ports: tuple[int, int], wakeup: Wakeup, zone: Zone
 ) -> None:

@@ -66,6 +66,7 @@ def test_it_serves_between_start_and_stop(node: CenterNode) -> None:
         node.status(0.2)
 
 
+@pytest.mark.slow
 def test_it_goes_on_from_its_state(node: CenterNode) -> None:
     epochs = []
     for _ in range(2):
@@ -85,6 +86,7 @@ def test_wrong_settings_are_refused_before_anything_starts(listed: Path) -> None
         CenterNode(1, listed, client_bind="0.0.0.0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_process", [False, True])
 def test_a_taken_folder_is_refused(listed: Path, tmp_path: Path, in_process: bool) -> None:
     data_dir = str(tmp_path / "data")
@@ -94,6 +96,7 @@ def test_a_taken_folder_is_refused(listed: Path, tmp_path: Path, in_process: boo
             again.start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_process", [False, True])
 def test_a_taken_port_is_named(listed: Path, tmp_path: Path, in_process: bool) -> None:
     port = listed.read_text().split()[2]
@@ -126,6 +129,7 @@ def launched(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return pids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_process", [False, True])
 def test_a_program_may_change_its_folder(
     listed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_process: bool
@@ -142,6 +146,7 @@ def test_a_program_may_change_its_folder(
     assert list(elsewhere.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_ctrl_c_is_for_the_program_alone(listed: Path, tmp_path: Path, launched: list[int]) -> None:
     with CenterNode(1, listed, data_dir=str(tmp_path / "data")) as node:
         os.kill(launched[0], signal.SIGINT)
@@ -192,6 +197,7 @@ def test_a_first_start_that_fails_leaves_nothing_open(
     node.stop()
 
 
+@pytest.mark.slow
 def test_a_child_ends_with_its_parent_though_another_process_has_the_pipe(
     listed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,6 +229,7 @@ def test_a_child_ends_with_its_parent_though_another_process_has_the_pipe(
     assert statuses == [0]
 
 
+@pytest.mark.slow
 def test_a_child_that_does_not_end_is_killed(
     listed: Path, tmp_path: Path, launched: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -248,6 +255,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forks", ["", "forks", "forks without pidfd"])
 def test_a_child_ends_with_its_parent(listed: Path, tmp_path: Path, forks: str) -> None:
     words = [sys.executable, "-c", PROGRAM, str(listed), str(tmp_path / "data"), forks]
@@ -275,6 +283,7 @@ def test_a_child_ends_with_its_parent(listed: Path, tmp_path: Path, forks: str) 
         node.stop()
 
 
+@pytest.mark.slow
 def test_a_parent_with_many_descriptors_has_a_child(
     listed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ from libevrpc.gen import center_pb2
 from unit_test.center.chain import INCIDENTS, STALE_TOKEN, TOKEN, Chain
 from unit_test.center.chain import Stock as ChainStock
 
-pytestmark = pytest.mark.virtual
+pytestmark = [pytest.mark.virtual, pytest.mark.slow]
 
 LIMIT_S = 30
 

@@ -104,6 +104,7 @@ def test_few_patches_are_left_to_replay(path, monkeypatch):
     assert whole == [True, False, False, False, False, True, False, False]
 
 
+@pytest.mark.slow
 def test_a_torn_last_frame_is_dropped(copies):
     for record, before, after in zip(RECORDS, copies, copies[1:], strict=False):
         for cut in range(len(before), len(after)):

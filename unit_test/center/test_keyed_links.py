@@ -249,6 +249,7 @@ def test_what_is_sent_while_a_center_waits_to_be_dialled_is_dropped(
     table.until(lambda: first.counts.dropped > before)
 
 
+@pytest.mark.slow
 def test_unlisted_keys_are_no_flood_of_lines(table: Table, logged: Callable[[str], int]) -> None:
     table.open(1, RIGHT)
     context = zmq.Context()
@@ -326,6 +327,7 @@ print("ended")
 """A center that is busy while many handshakes fail, and is then stopped."""
 
 
+@pytest.mark.slow
 def test_a_center_ends_however_many_handshakes_failed(table: Table) -> None:
     words = [sys.executable, "-c", FLOODED, str(table.ports[1]), "2500"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=50.0, check=False)

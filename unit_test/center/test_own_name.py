@@ -77,6 +77,7 @@ def test_a_mistyped_name_is_refused_in_the_end(listed, answers, monkeypatch):
         node_of(1, listed).start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own", [["--id", "1"], []])
 def test_it_can_be_stopped_meanwhile(listed, own):
     words = [sys.executable, "-c", WITHOUT_DNS, "--centers-list", listed, *own]

@@ -76,6 +76,7 @@ def test_waiting_clients_leave_no_cycles(tmp_path, garbage):
         assert max(garbage.found().values(), default=0) < CLIENTS / 4
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_xds_streams_leave_no_cycles(tmp_path, garbage):
     peer_port, port = free_ports(2)

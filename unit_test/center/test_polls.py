@@ -324,6 +324,7 @@ def regain_leader(fleet: Fleet, epoch: int = 1, **fields: Any) -> None:
     fleet.publish(epoch=epoch, **fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("elections", "apart_s", "spread_s"),
     [(1, 1.0, 2.0), (2, 1.0, 4.0), (3, 29.0, 8.0), (7, 1.0, 32.0), (3, 31.0, 2.0)],

@@ -35,6 +35,7 @@ def assert_closed(address):
         get(address, "/health/live")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_process", [True, False])
 def test_a_secured_center_is_ready_while_it_has_a_leader(center, probes, tmp_path, in_process):
     ca = trustme.CA()

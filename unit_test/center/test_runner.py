@@ -438,6 +438,7 @@ SPANS = [name for name in rules_of(CenterSettings) if name.endswith("_s")]
 SPAN_VALUES = st.sampled_from([0.0, 0.001, 0.05, 0.1, 0.2, 0.3, 1.0, 3.0, 3600.0, 3601.0, 86400.0])
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(SPANS), SPAN_VALUES))
 def test_what_the_settings_allow_a_node_takes(values: dict[str, Any]) -> None:
     try:

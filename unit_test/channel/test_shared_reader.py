@@ -166,6 +166,7 @@ client.close()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     sys.version_info[:2] == (3, 14),
     reason="Python 3.14 leaves a lock held if `with` is interrupted (python/cpython#148874)",

@@ -75,6 +75,7 @@ def in_this_process(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator
         sys.modules.pop(name, None)
 
 
+@pytest.mark.slow
 def test_two_folders_with_modules_of_the_same_names(
     run: Any, serve: Serve, shops: list[Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -98,6 +99,7 @@ def test_two_folders_with_modules_of_the_same_names(
     assert '\n                "name": "simulate",\n' in saved.out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_saved_description_as_shells_write_it(
     run: Any, serve: Serve, shops: list[Any], tmp_path: Path, encoding: str
@@ -154,6 +156,7 @@ def test_the_interface_is_sent_only_on_request(serve: Serve, shops: list[Any]) -
         assert not describe(client).services[0].interface
 
 
+@pytest.mark.slow
 def test_services_of_other_kinds(run: Any, serve: Serve, shops: list[Any], tmp_path: Path) -> None:
     servers = []
     for kind in ("int32", "string"):
@@ -255,6 +258,7 @@ def test_a_copy_that_imports_the_types_of_the_working_folder(run: Any, root: str
     assert "imports drafted_types from the working folder" in answer.err
 
 
+@pytest.mark.slow
 def test_a_neighbour_in_a_package_hides_no_installed_module(
     run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -324,6 +328,7 @@ def damaged(random: Random, text: str) -> str:
     return json.dumps(data)
 
 
+@pytest.mark.slow
 def test_no_damage_ends_in_a_traceback(run: Any, tmp_path: Path) -> None:
     random, statuses = Random(1), set()
     for _ in range(80):

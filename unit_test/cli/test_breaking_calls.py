@@ -374,6 +374,7 @@ def outcome_of(module: dict[str, Any], own: testing.Served, other: testing.Serve
     return " ".join(sorted(words))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_the_verdict_fits_the_calls(run: Any, case: Case) -> None:
     old, new = modules_of(case.source)

@@ -95,6 +95,7 @@ def test_an_unknown_service_or_method_names_those_there_are(run: Any, serving: A
     assert "methods: Sum" in run("call", serving.address, "Foo/Nope").err.replace("add, ", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["call", "bench"])
 @pytest.mark.parametrize("more", [(), ("--proto", str(PROTO))])
 def test_a_service_without_a_method_is_wrong_usage(
@@ -142,6 +143,7 @@ def test_a_cluster_without_such_a_server_is_named(run: Any) -> None:
     assert "no center answers for service a.B (127." in done.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [
@@ -229,6 +231,7 @@ def test_a_server_without_descriptions_needs_a_proto_file(run: Any) -> None:
         assert "Fail to find service=echo.EchoService" in run(*words).err
 
 
+@pytest.mark.slow
 def test_a_proto_file_replaces_the_description(
     run: Any, serving: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

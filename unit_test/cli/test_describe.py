@@ -48,6 +48,7 @@ message Item {
 }"""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "source"), [(2, PROTO2), (3, PROTO3)], ids=["2", "3"])
 def test_text_and_example(
     run: Any, serving: Any, tmp_path: Path, version: int, source: str

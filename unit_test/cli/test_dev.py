@@ -148,6 +148,7 @@ def has_ended(pid):
         return True
 
 
+@pytest.mark.slow
 def test_services_call_each_other_and_only_those_with_an_edited_file_restart(session, monkeypatch):
     def user():
         with session.client() as client:
@@ -211,6 +212,7 @@ def test_mistakes_are_shown_and_survived_and_flags_are_settings(session, monkeyp
     assert "/docs" not in session.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "named"),
     [
@@ -327,6 +329,7 @@ def test_a_terminal_gets_coloured_labels(capsys, monkeypatch):
         assert capsys.readouterr().err == line
 
 
+@pytest.mark.slow
 def test_a_center_that_cannot_start_is_one_line(session, monkeypatch):
     monkeypatch.setattr(center, "_TRIES_MAX", 1)
     with socket.create_server((HOST, 8897)):

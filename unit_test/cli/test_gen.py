@@ -10,7 +10,7 @@ import pytest
 
 from libevrpc.cli.main import main
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 FILES = {
     "a/types.proto": 'syntax = "proto2"; package a;'
@@ -80,7 +80,6 @@ def python(*words):
     return done.stdout + done.stderr
 
 
-@pytest.mark.slow
 def test_generated_modules_run_and_are_typed(mypy):
     assert main(["gen", "my-shop.proto", "-o", "api"]) == 0
     assert (

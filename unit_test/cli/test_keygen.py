@@ -175,6 +175,7 @@ def test_the_settings_name_the_installed_files(keygen, folder):
     assert settings("client", "ops").tls_ca_file == "/opt/ops/ca.pem"
 
 
+@pytest.mark.slow
 def test_a_wrong_command_gets_one_line_and_changes_nothing(cluster, refuse):
     too_many = ",".join(f"host{n}" for n in range(CENTERS_MAX + 1))
     for line, cause in {
@@ -229,6 +230,7 @@ def test_a_wrong_command_gets_one_line_and_changes_nothing(cluster, refuse):
     refuse("identity keys/notes", "never overwritten")
 
 
+@pytest.mark.slow
 def test_a_damaged_file_gets_one_line_and_changes_nothing(cluster, refuse):
     add, renew = "identity keys/new --serves New", "cluster keys --renew"
     roster = Path("keys/authority/roster.json").read_text()
@@ -254,6 +256,7 @@ def test_a_damaged_file_gets_one_line_and_changes_nothing(cluster, refuse):
         path.write_bytes(intact)
 
 
+@pytest.mark.slow
 def test_a_failure_at_any_file_undoes_all_others(cluster, refuse, monkeypatch):
     left = 0
 

@@ -69,6 +69,7 @@ def shake_hands(client, server, expected_name):
     assert serving.getpeercert()
 
 
+@pytest.mark.slow
 def test_strict_checks_accept_each_certificate_only_in_its_role():
     for client, server, name in (
         ("ops", "stock", SERVER_NAME),

@@ -38,6 +38,7 @@ def start(*words: str, stdout: int = subprocess.PIPE) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.slow
 def test_the_module_runs_as_a_program(serving: Any) -> None:
     words = [sys.executable, "-m", "libevrpc.cli", "call", serving.address, "EchoService/Echo"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=20, check=False)
@@ -48,6 +49,7 @@ def test_the_module_runs_as_a_program(serving: Any) -> None:
     assert (done.returncode, done.stdout, len(done.stderr.splitlines())) == (1, "", 1)
 
 
+@pytest.mark.slow
 def test_an_interrupted_call_ends_with_status_130(serving: Any) -> None:
     with start("call", serving.address, "EchoService/Echo", "-d", '{"request": "hold"}') as program:
         assert serving.handler.entered.wait(START_S)
@@ -56,6 +58,7 @@ def test_an_interrupted_call_ends_with_status_130(serving: Any) -> None:
     assert (program.returncode, out, err) == (130, "", "libevrpc: interrupted\n")
 
 
+@pytest.mark.slow
 def test_an_interrupted_measurement_prints_its_figures(serving: Any) -> None:
     words = ("bench", serving.address, "EchoService/Echo", "-z", "60", "-c", "3", "--json")
     with start(*words) as program:
@@ -67,6 +70,7 @@ def test_an_interrupted_measurement_prints_its_figures(serving: Any) -> None:
     assert json.loads(out)["failed"] == 0
 
 
+@pytest.mark.slow
 def test_a_closed_output_causes_no_traceback(serving: Any) -> None:
     read_fd, write_fd = os.pipe()
     os.close(read_fd)  # before the program can have written anything
@@ -97,6 +101,7 @@ class Tricky:
         raise ValueError(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
 def test_control_characters_of_a_server_are_escaped(encoding: str) -> None:
     text = "grüße\x1b[2J\x9b1m\u202e中"
@@ -117,6 +122,7 @@ def test_control_characters_of_a_server_are_escaped(encoding: str) -> None:
     assert "\\x1b[2J" in done[1].stderr.decode(encoding)
 
 
+@pytest.mark.slow
 def test_a_center_starts_where_a_folder_hides_its_package(tmp_path: Path) -> None:
     (tmp_path / "center").mkdir()
     (tmp_path / "center" / "__init__.py").write_text("raise SystemExit('not that center')")

@@ -129,6 +129,7 @@ def test_the_stubs_of_awkward_trees_run_and_are_typed(run, package, mypy):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_a_named_file_that_is_installed_gets_stubs_and_no_second_definition(run):
     save(
         {"google/longrunning/operations.proto": "package google.longrunning; service Operations {}"}
@@ -141,6 +142,7 @@ def test_a_named_file_that_is_installed_gets_stubs_and_no_second_definition(run)
     )
 
 
+@pytest.mark.slow
 def test_earlier_output_on_the_path_does_not_count_as_installed(run, monkeypatch):
     save(GOOGLE)
     words = ("gen", "-Imy protos", "-oout", "google/bus/bus.proto")
@@ -150,6 +152,7 @@ def test_earlier_output_on_the_path_does_not_count_as_installed(run, monkeypatch
     assert run(*words).out == first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["http", "msgpack", "google/protobuf"])
 def test_a_hidden_folder_is_pointed_out(capsys, folder):
     save({f"{folder}/own.proto": ""})
@@ -158,6 +161,7 @@ def test_a_hidden_folder_is_pointed_out(capsys, folder):
         assert capsys.readouterr().err.count(f"hides out/{folder}:") == notes
 
 
+@pytest.mark.slow
 def test_a_missing_import_names_the_remedy(run, monkeypatch):
     save({"a.proto": 'import "google/api/absent.proto";', "b.proto": 'import "x y.proto";'}, ".")
     assert run("gen", "a.proto").err.endswith("absent.proto: File not found. Add its root with -I")
@@ -180,6 +184,7 @@ def test_a_link_may_lead_out_of_its_root(run):
     assert "b_pb2.py" in run("gen", "-Iroot", "b.proto").out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["call"], ["bench", "-n1"]])
 def test_calls_find_imports_below_their_roots_and_in_packages(run, command):
     save(GOOGLE)

@@ -187,6 +187,7 @@ def test_an_http_check_of_a_port_of_grpc_names_the_right_check(register, registr
         register(meanwhile, address, registry, f"http://{address}")
 
 
+@pytest.mark.slow
 def test_a_second_command_for_an_address_is_refused(register, registry):
     def meanwhile():
         words = "register", closed_address(1), "--service", "a.B", "--registry", registry

@@ -94,6 +94,7 @@ def shops(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
         yield target
 
 
+@pytest.mark.slow
 def test_each_service_is_found_by_its_full_and_its_short_name(run: Any, shops: str) -> None:
     for name in ("shop.Cart", "shop.Stock", "depot.Stock") * 2:
         assert run("call", shops, f"{name}/name", "--json").json == name
@@ -101,6 +102,7 @@ def test_each_service_is_found_by_its_full_and_its_short_name(run: Any, shops: s
     assert run("bench", shops, "Cart.name", "-n", "2", "--json").json["failed"] == 0
 
 
+@pytest.mark.slow
 def test_an_unknown_service_is_named_with_the_known_ones(run: Any, shops: str) -> None:
     for command in ("call", "bench"):
         error = run(command, shops, "shop.Card/name", "--json").json["error"]

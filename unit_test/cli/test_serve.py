@@ -185,6 +185,7 @@ def test_an_exception_of_the_program_has_its_traceback(serve, tmp_path):
 # -- real processes ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "number"),
     [
@@ -211,6 +212,7 @@ def test_a_signal_drains_and_runs_the_stop_hooks_of_each_process(start, way, num
     assert bool(program.noted("returned")) is (way == "run_async")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_a_hook_that_fails_or_hangs_ends_the_program(start, tmp_path, processes):
     words = "app:Worker", *ANY_PORT, "--processes", processes
@@ -231,6 +233,7 @@ def test_a_hook_that_fails_or_hangs_ends_the_program(start, tmp_path, processes)
     assert stuck.ends() == 0
 
 
+@pytest.mark.slow
 def test_children_in_their_hooks_end_with_their_parent(start, tmp_path):
     (tmp_path / "wait").touch()
     program = start("app:Opened", "app:Worker", *ANY_PORT, "--processes", "2")
@@ -249,6 +252,7 @@ def test_a_child_that_hangs_in_its_stop_hook_is_replaced(start, tmp_path):
     assert "stop hooks are not finished: Worker.close" in program.log
 
 
+@pytest.mark.slow
 def test_a_slow_collector_does_not_make_a_child_unreachable(start, tmp_path):
     (tmp_path / "slow").touch()
     program = start("app:Worker", *ANY_PORT, "--processes", "2").listening()
@@ -316,6 +320,7 @@ def test_a_process_registers_only_after_its_start_hook(start, tmp_path, count):
             assert set(client.broadcast("Work.pid").values()) == program.noted("starting")
 
 
+@pytest.mark.slow
 def test_unix_sockets_are_common_or_own_too(start, tmp_path):
     def title(name):
         with socket.socket(socket.AF_UNIX) as sock:
@@ -405,6 +410,7 @@ def test_reload_serves_the_new_code_also_after_a_mistake(start, tmp_path, proces
     assert program.noted("stopped") == program.noted("starting") - hung
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 @pytest.mark.parametrize("starting", [False, True])
 def test_a_server_ends_with_its_reloader(start, tmp_path, starting, number):

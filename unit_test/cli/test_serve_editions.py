@@ -28,6 +28,7 @@ def make():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "setup", "expected"),
     [
@@ -47,6 +48,7 @@ def test_the_edition_chooses_the_start_method_unless_a_flag_does(serve, flags, s
         assert "WARNING" not in program.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "edition", "guesses"),
     [
@@ -69,6 +71,7 @@ def test_edition_0_4_imports_no_guess(start, serve, monkeypatch, words, edition,
     assert ("libevrpc.server.guesses" in program.log) is guesses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("own", "variable", "expected"),
     [("0.4", "", SPAWNED), ("0.2", "0.4", FORKED), (None, "0.4", SPAWNED)],

@@ -62,6 +62,7 @@ def ask_each(program, *words):
     return [call(each["address"], *words) for each in program.children()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "reason"),
     [
@@ -90,6 +91,7 @@ def test_auto_spawns_where_a_fork_is_unsafe_and_logs_why(serve, setup, reason):
     assert "Traceback" not in program.log or "pool" in setup  # Its workers get the signal too.
 
 
+@pytest.mark.slow
 def test_auto_forks_beside_numpy_and_opentelemetry_and_children_draw_their_own_numbers(serve):
     program = serve(setup=SAFE).listening()
     assert ask_each(program, "Model.who") == [[0, False, 1], [1, False, 1]]
@@ -97,12 +99,14 @@ def test_auto_forks_beside_numpy_and_opentelemetry_and_children_draw_their_own_n
     assert "WARNING" not in program.log
 
 
+@pytest.mark.slow
 def test_children_that_keep_a_seeded_generator_say_so_once(serve):
     program = serve(setup="import numpy\nnumpy.random.seed()").listening()
     assert len(set(ask_each(program, "Model.evaluate", "numpy.random.rand()"))) == 1
     assert program.log.count("draw the same random numbers from NumPy,") == 1
 
 
+@pytest.mark.slow
 def test_a_forced_fork_warns_of_threads_and_never_shares_a_pool(serve):
     setup = f"{OPENMP}\npool = ProcessPoolExecutor(1)"
     program = serve("--start-method", "fork", setup=setup).listening()
@@ -114,6 +118,7 @@ def test_a_forced_fork_warns_of_threads_and_never_shares_a_pool(serve):
     assert "another process uses it" in error.text
 
 
+@pytest.mark.slow
 def test_a_forked_child_finishes_its_own_work_and_none_of_its_parent(serve, tmp_path):
     program = serve(target="model:Writer").listening()
     call(program.address, "Writer.write")
@@ -126,6 +131,7 @@ def test_a_forked_child_finishes_its_own_work_and_none_of_its_parent(serve, tmp_
     assert not [each for each in tmp_path.glob("own*") if each.is_dir()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_a_thread_that_never_ends_delays_the_exit_only_for_the_time_of_the_stop(serve, method):
     setup = "import libevrpc.server.processes.launch as l; l._EXIT_S = 1; l._STOP_HOOKS_S = 0"
@@ -142,6 +148,7 @@ def test_a_thread_that_never_ends_delays_the_exit_only_for_the_time_of_the_stop(
     assert (program.folder / "own").read_text() == "kept"
 
 
+@pytest.mark.slow
 def test_a_queue_that_nobody_reads_costs_a_child_none_of_its_files(serve):
     setup = "import libevrpc.server.processes.launch as l; l._EXIT_S = 1; l._STOP_HOOKS_S = 0"
     program = serve("--drain-s", "0", setup=f"{setup}; q = multiprocessing.Queue()").listening()
@@ -167,6 +174,7 @@ def test_a_spawning_parent_imports_nothing_and_answers_probes_from_the_start(ser
     assert call(killed["address"], "Model.who") == [1, True, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 @pytest.mark.parametrize("setup", ["threading.Event().wait()", "Path('wait').touch()"])
 def test_spawned_children_that_are_still_starting_end_with_their_parent(serve, setup, number):
@@ -177,6 +185,7 @@ def test_spawned_children_that_are_still_starting_end_with_their_parent(serve, s
     assert "Traceback" not in program.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "words"),
     [
@@ -190,6 +199,7 @@ def test_a_spawned_child_that_cannot_start_ends_the_program(serve, setup, words)
     assert (program.ends(), words in program.log.splitlines()[-1]) == (2, True), program.log
 
 
+@pytest.mark.slow
 def test_the_server_of_a_program_keeps_its_settings_and_its_probes_when_it_spawns(start, serve):  # noqa: F811
     probes = f"{HOST}:{free_ports(1, HOST)[0]}"
     setup = (
@@ -209,12 +219,14 @@ def test_the_server_of_a_program_keeps_its_settings_and_its_probes_when_it_spawn
     assert get(probes, "/health/ready") == (503, "not ready")
 
 
+@pytest.mark.slow
 def test_a_parent_that_spawns_keeps_the_log_of_a_program_without_threads(serve):
     setup = f"{OPENMP}\nimport logging; logging.basicConfig(filename='own.log')"
     os.kill(serve(setup=setup).listening().children()[0]["pid"], signal.SIGKILL)
     wait_until(lambda: "has ended with signal 9" in (serve.folder / "own.log").read_text())
 
 
+@pytest.mark.slow
 def test_children_do_not_inherit_the_cores_that_the_first_import_has_chosen(serve):
     setup = "cores = sorted(os.sched_getaffinity(0)); os.sched_setaffinity(0, cores[:1])\n"
     program = serve(setup=setup + OPENMP).listening()
@@ -222,6 +234,7 @@ def test_children_do_not_inherit_the_cores_that_the_first_import_has_chosen(serv
     assert "the threads of a library" in program.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["'kept'", "folder.name"])
 def test_a_restarted_parent_needs_no_file_that_its_import_has_made(start, serve, folder):  # noqa: F811
     (serve.folder / "kept").mkdir()
@@ -242,6 +255,7 @@ server = libevrpc.RpcServer("127.0.0.1:0", processes=2, token_file="tokens")
         client.call("Model.who")
 
 
+@pytest.mark.slow
 def test_a_restarted_parent_ends_what_its_import_has_left_behind(serve):
     setup = """
 import logging, signal, subprocess, libevrpc.server.processes.parent_restart as restart
@@ -258,6 +272,7 @@ if libevrpc.process_index() == 0 and not Path("helper").exists():
         assert helper.status() == psutil.STATUS_ZOMBIE
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_a_parent_that_runs_the_exit_functions_of_its_import(serve):
     setup = f"""{RESTARTS}
 import signal
@@ -267,6 +282,7 @@ atexit.register(signal.raise_signal, signal.SIGINT)
     assert serve(setup=setup).process.wait(WAIT_S) == -signal.SIGINT
 
 
+@pytest.mark.slow
 def test_a_restart_kills_a_child_that_is_stuck_in_native_code(serve):
     setup = """
 import libevrpc.server.processes.launch as launch
@@ -289,6 +305,7 @@ def stick(self):
     wait_until(lambda: "all processes are replaced" in program.log, RESTART_S)
 
 
+@pytest.mark.slow
 def test_the_tls_context_of_a_program_holds_when_it_spawns(start, serve, tmp_path):  # noqa: F811
     issuer = trustme.CA()
     issuer.cert_pem.write_to_path(tmp_path / "issuer")
@@ -308,6 +325,7 @@ def test_the_tls_context_of_a_program_holds_when_it_spawns(start, serve, tmp_pat
         client.call("Model.who")
 
 
+@pytest.mark.slow
 def test_a_change_reloads_a_server_that_has_spawned(serve):
     program = serve("--reload", setup=RESTARTS).listening()
     first = psutil.Process(program.process.pid).children(recursive=True)
@@ -405,6 +423,7 @@ def test_restarts_follow_a_link_to_the_next_release(tmp_path, monkeypatch, start
     wait_until(lambda: versions() == [3, 3], RESTART_S)
 
 
+@pytest.mark.slow
 def test_a_handler_of_the_program_keeps_sighup(serve):
     setup = """
 import signal
@@ -418,6 +437,7 @@ signal.signal(signal.SIGHUP, own)
     assert program.noted("own") == {1}
 
 
+@pytest.mark.slow
 def test_a_terminal_that_is_closed_ends_the_server(serve, tmp_path):
     terminal, device = pty.openpty()
     starter = "env", "--default-signal=HUP", "setsid", "--ctty"  # The tests may run under nohup.
@@ -460,6 +480,7 @@ def test_the_port_for_probes_cannot_be_that_of_a_child():
         server.start()
 
 
+@pytest.mark.slow
 def test_the_import_and_the_hooks_count_as_one_start(serve):
     (serve.folder / "wait").touch()
     setup = """

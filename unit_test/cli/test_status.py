@@ -106,6 +106,7 @@ def test_unknown_values_are_null(run: Any, center: tuple[FakeCenter, str]) -> No
     }
 
 
+@pytest.mark.slow
 def test_without_json_the_output_is_tables(
     run: Any, center: tuple[FakeCenter, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -37,6 +37,7 @@ def stored(run, tmp_path, monkeypatch):
         yield center, target, old
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Stock.who", "shop.Stock/who"])
 def test_a_service_that_a_new_cluster_lacks_is_called(run, stored, method):
     center, target, old = stored

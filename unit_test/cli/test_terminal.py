@@ -74,6 +74,7 @@ def test_a_watch_outlasts_an_outage(run: Any, terminal: Any, monkeypatch: Any) -
     assert read_until(screen, "center 2").count("\x1b[H\x1b[J") == 3
 
 
+@pytest.mark.slow
 def test_a_watch_flushes_its_pipe_and_ends_on_ctrl_c() -> None:
     with start("status", dead_address(), "--interval", "600") as program:
         try:
@@ -83,6 +84,7 @@ def test_a_watch_flushes_its_pipe_and_ends_on_ctrl_c() -> None:
         assert (program.communicate(timeout=END_S)[1], program.returncode) == ("", 0)
 
 
+@pytest.mark.slow
 def test_ctrl_c_does_not_wait_for_a_silent_server() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         silent.settimeout(START_S)

@@ -57,6 +57,7 @@ def address():
         yield served.address
 
 
+@pytest.mark.slow
 def test_describe_shows_fields_and_docstrings(run, address):
     text = run("describe", address, "Orders.place").out
     assert text.partition("\n// libevrpc call")[0] == (
@@ -93,6 +94,7 @@ class Line:
     assert "  madeAt: datetime\n" in run("describe", address, "Model").out
 
 
+@pytest.mark.slow
 def test_the_examples_of_describe_can_be_called(run, address):
     lines = [each for each in run("describe", address).out.splitlines() if each.startswith("//")]
     assert len(lines) == len(TYPES) + 2
@@ -100,6 +102,7 @@ def test_the_examples_of_describe_can_be_called(run, address):
     assert failed == []
 
 
+@pytest.mark.slow
 def test_call_sends_json_by_the_annotations(run, address):
     data = {"tree": {"colour": "red"}, "key": "AP8="}
     assert run("call", address, "Orders.place", "-d", json.dumps(data)).json == "AP8="

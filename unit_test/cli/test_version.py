@@ -33,6 +33,7 @@ def test_a_free_threaded_python_says_what_has_turned_the_gil_on(
     assert output_of(capsys, "--version").splitlines()[2:] == [line]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_the_help_of_a_command_has_its_own_arguments(capsys, command):
     usage, _, rest = output_of(capsys, command, "--help").partition("\n\n")

@@ -70,6 +70,7 @@ def test_keys_are_spread_evenly_only_on_request(trio: Trio, even_keys: bool | No
             assert client.call("Named.who", key=key) == names[expected._pick_(0.0, key.encode())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("balancer", ["p2c", "round_robin", "random", "weighted", "vnode"])
 def test_every_server_gets_its_share(trio: Trio, balancer: str) -> None:
     with RpcClient(target(trio), balancer=balancer) as client:
@@ -82,6 +83,7 @@ def test_every_server_gets_its_share(trio: Trio, balancer: str) -> None:
         wait_until(share)  # one that a pause made look slow is tried again soon
 
 
+@pytest.mark.slow
 def test_equal_keys_go_to_one_server(trio: Trio) -> None:
     # The ring depends on the ports and is uneven: 30 keys miss a server in one of 2,000 runs.
     with RpcClient(target(trio)) as client:

@@ -79,6 +79,7 @@ def target_of(foos: dict[str, Foo], *more: str) -> str:
 wires = pytest.mark.parametrize("wire", ["prpc", "tinyrpc", "tinyrpc-http"])
 
 
+@pytest.mark.slow
 @wires
 @pytest.mark.parametrize("mode", ["first_error", "all"])
 def test_every_server_is_called_once(foos: dict[str, Foo], wire: str, mode: Any) -> None:

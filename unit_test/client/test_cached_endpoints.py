@@ -191,6 +191,7 @@ threading.Event().wait(0.02)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not STARTS_THREADS_AT_EXIT, reason="needs new threads during the exit")
 @pytest.mark.parametrize("ending", ["kept = run()", DROPPING], ids=["kept", "dropped"])
 def test_clients_that_end_after_one_call_leave_a_lost_cluster(

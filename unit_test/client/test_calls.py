@@ -330,6 +330,7 @@ def test_oneway_calls_before_a_close_arrive(serve: Callable[..., Serving]) -> No
     wait_until(lambda: len(serving.handler.calls) == 10)
 
 
+@pytest.mark.slow
 def test_long_compressed_replies_reach_futures_inflated(serve: Callable[..., Serving]) -> None:
     class Zeros:
         def many(self, controller: ServerController) -> bytes:

@@ -68,6 +68,7 @@ def test_a_stub_is_found_in_its_generated_module_alone(monkeypatch: pytest.Monke
     assert module == echo_pb2.__name__
 
 
+@pytest.mark.slow
 def test_another_process_gets_the_method_of_a_stub(serving: Serving) -> None:
     program = (
         "import pickle, sys; echo, hi = pickle.load(sys.stdin.buffer); print(echo(hi).response)"

@@ -54,6 +54,7 @@ print(*ours)
 """
 
 
+@pytest.mark.slow
 def test_our_modules_leave_expensive_imports_for_later() -> None:
     # What a dependency imports by itself is its own affair and changes with its releases.
     environ = {name: each for name, each in os.environ.items() if not name.startswith("COVERAGE")}
@@ -64,6 +65,7 @@ def test_our_modules_leave_expensive_imports_for_later() -> None:
     assert not LATER.intersection(found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "there", "not_there"),
     [
@@ -88,6 +90,7 @@ def test_every_public_name_is_found_and_listed() -> None:
         _ = libevrpc.RpcServr
 
 
+@pytest.mark.slow
 def test_a_command_of_the_program_imports_no_other_command() -> None:
     modules = modules_of("from libevrpc.cli.main import parser; parser('call')")
     assert "libevrpc.cli.commands.call" in modules
@@ -157,6 +160,7 @@ def modules_of_command(*words: str, status: int = 0) -> set[str]:
     )
 
 
+@pytest.mark.slow
 def test_a_typed_client_imports_only_what_it_uses_and_all_of_it_before_its_call(
     address: str,
 ) -> None:
@@ -166,6 +170,7 @@ def test_a_typed_client_imports_only_what_it_uses_and_all_of_it_before_its_call(
     assert not among(found, (*UNUSED_WITHOUT_A_REGISTRY, *unused))
 
 
+@pytest.mark.slow
 def test_a_client_of_centers_imports_only_its_own_end_of_that_registry() -> None:
     # A client connects at its first call, so nothing is sent to this address.
     found = modules_of("import libevrpc; libevrpc.RpcClient('center://127.0.0.1:1').close()")
@@ -174,6 +179,7 @@ def test_a_client_of_centers_imports_only_its_own_end_of_that_registry() -> None
     assert not among(found, UNUSED_BY_A_CLIENT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "status"), [(["--help"], 0), (["--version"], 0), (["cal"], 2), ([], 2)]
 )
@@ -182,6 +188,7 @@ def test_help_and_usage_errors_import_no_command(words: list[str], status: int) 
     assert not among(found, (*UNUSED_WITHOUT_A_CALL, "libevrpc.cli.commands", "libevrpc.config"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "unused"),
     [

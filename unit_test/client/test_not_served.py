@@ -89,6 +89,7 @@ def calls(client, method=BUY, keys=(None,) * 10):
     return sum(each.retries for each in controllers), {each.peer for each in controllers}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [[None] * 10, [str(each) for each in range(60)]])
 def test_one_call_is_retried_and_later_ones_avoid_the_server(connect, either, keys):
     client, asked = connect(*either), []
@@ -104,6 +105,7 @@ def test_the_server_keeps_the_calls_of_its_own_service(connect, servers):
     assert calls(client) == (0, {servers[1].address})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hedged", [False, True])
 def test_futures(connect, either, hedged):
     client = connect(*either, hedge_after_s=0.001)
@@ -152,6 +154,7 @@ def test_refusals_cost_no_retries(connect, servers, keep):
     assert calls(client)[1] == {servers[1].address}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gained", [False, True])
 def test_an_avoided_server_is_tried_when_the_others_are_down(connect, servers, gained):
     client = connect(*servers)
@@ -214,6 +217,7 @@ def test_the_server_keeps_the_calls_of_its_other_methods(connect, keep):
     assert calls(client, "missing.Shop.is_open") == (1, {old.address})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retries_max", [0, 1, 2])
 def test_the_search_for_a_method_ends_with_the_retries(connect, keep, retries_max):
     client = connect(*(keep(serve(OldShop())) for _ in range(4)), retries_max=retries_max)

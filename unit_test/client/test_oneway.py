@@ -138,6 +138,7 @@ def test_a_client_that_closes_logs_what_it_could_not_send(caplog: pytest.LogCapt
     assert "one-way calls lost count=1" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 @pytest.mark.parametrize("greeted", [True, False])
 def test_a_client_that_closes_lets_long_ones_leave(

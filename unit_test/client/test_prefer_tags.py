@@ -66,6 +66,7 @@ def zones(client: RpcClient, *, keys: bool = False) -> set[str]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [False, True])
 @pytest.mark.parametrize(
     "balancer", ["p2c", "round_robin", "random", "weighted", "vnode", RandomBalancer]

@@ -45,6 +45,7 @@ def answer(sock: socket.socket, event: Request) -> None:
     sock.sendall(encode_reply(event.correlation_id, ONE, content_type=event.content_type))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waiting", [True, False], ids=["waiting", "future"])
 @pytest.mark.parametrize(
     ("first", "idempotent", "errno"),
@@ -258,6 +259,7 @@ def test_child_made_while_others_call_has_a_channel_of_its_own(serving: Serving)
         assert not caller.is_alive()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waiting", [True, False], ids=["waiting", "future"])
 def test_calls_to_a_single_server_earn_retries(fake, waiting) -> None:
     """Without their credits the budget ends after 100 retries."""

@@ -89,6 +89,7 @@ def refusals(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["call", "future", "oneway"])
 @pytest.mark.parametrize("wire", WIRES)
 def test_a_request_that_was_refused_whole_is_sent_again(

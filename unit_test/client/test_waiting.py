@@ -62,6 +62,7 @@ def assert_asleep(world, heartbeats=HEARTBEATS):
     assert of_callers + wakeups.get("libevrpc-client", 0) <= 2 * heartbeats
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, CROWD])
 @pytest.mark.parametrize("way", WAYS)
 def test_threads_sleep_until_their_replies_arrive(world, slow, callers, way, count):
@@ -173,6 +174,7 @@ def test_calls_sleep_until_a_server_is_ready(world, callers, count):
         assert {each.exception().code() for each in calls} == {grpc.StatusCode.CANCELLED}
 
 
+@pytest.mark.slow
 def test_a_token_that_is_refused_late_ends_the_wait(world, serve, tmp_path):
     token = tmp_path / "token"
     token.touch(0o600)

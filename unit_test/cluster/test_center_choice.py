@@ -87,6 +87,7 @@ def shares(asked: list[Asked], from_s: float, until_s: float) -> dict[str, float
     return {center: counts[center] / counts.total() for center in ADDRESSES}
 
 
+@pytest.mark.slow
 @names
 def test_no_center_gets_more_than_half_of_the_questions(names: bool) -> None:
     centers = Centers([(0.0, {1, 2, 3})], names)
@@ -104,6 +105,7 @@ def test_a_client_asks_a_random_center_and_from_then_on_the_one_that_serves_it()
         assert first in ADDRESSES
 
 
+@pytest.mark.slow
 @names
 def test_after_a_death_clients_spread_over_the_rest_and_return_one_by_one(names: bool) -> None:
     centers = Centers([(0.0, {1, 2, 3}), (100.0, {1, 3}), (300.0, {1, 2, 3})], names)

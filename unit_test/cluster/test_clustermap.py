@@ -73,6 +73,7 @@ def maps(draw: st.DrawFn) -> ClusterMap:
     )
 
 
+@pytest.mark.slow
 @given(maps())
 def test_decoded_map_equals_the_published_one_and_has_the_same_bytes(published: ClusterMap) -> None:
     encoded = published.encode()
@@ -81,6 +82,7 @@ def test_decoded_map_equals_the_published_one_and_has_the_same_bytes(published: 
     assert decoded.encode() == encoded
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.binary(max_size=60), st.integers(0, 400), st.booleans())
 def test_any_bytes_are_a_map_or_a_protocol_error(noise: bytes, at: int, insert: bool) -> None:

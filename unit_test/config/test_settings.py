@@ -274,6 +274,7 @@ def test_every_setting_has_a_purpose_and_numbers_have_units(section: str) -> Non
             assert unit_of(each.name) or each.name.endswith("_rate"), "it lacks its unit"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ServerSettings, ClientSettings, CenterSettings])
 def test_every_setting_is_used(kind: type) -> None:
     root = Path(__file__).resolve().parents[2]

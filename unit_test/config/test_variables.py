@@ -78,6 +78,7 @@ def test_the_number_of_warnings_is_limited(caplog: pytest.LogCaptureFixture) -> 
     assert warned(caplog, "LIBEVRPC_TIMEOUT") == []
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("command", ["agent", "registry"])
 def test_a_command_with_a_log_prints_the_warning_once(command, monkeypatch):

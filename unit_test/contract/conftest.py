@@ -38,7 +38,11 @@ def certificates(tmp_path_factory):
     return str(folder / "issuer"), str(folder / "own")
 
 
-@pytest.fixture(scope="module", params=SETUPS)
+# `make test` runs only the setup whose server has the newest edition.
+@pytest.fixture(
+    scope="module",
+    params=[x if x == "interceptor" else pytest.param(x, marks=pytest.mark.slow) for x in SETUPS],
+)
 def setup_name(request):
     return request.param
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
@@ -20,7 +20,6 @@ def run(*arguments, **variables):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)  # the whole suite in one process, beside the other tests
 def test_the_rules_hold_without_the_data_plane_too(tmp_path):
     version = run("libevrpc.cli", "--version")
@@ -32,7 +31,6 @@ def test_the_rules_hold_without_the_data_plane_too(tmp_path):
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_rules_hold_over_a_delayed_link_too(tmp_path):
     own = f"--basetemp={tmp_path / 'run'}"

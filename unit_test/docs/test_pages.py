@@ -12,14 +12,12 @@ from unit_test.support.manual import ROOT, TUTORIAL, Reader, blocks_of
 from unit_test.support.parallel import PATIENT_S
 from unit_test.support.services import require
 
-# Not marked slow, so that `make test` runs the manual, and with it whole clusters.
 pytestmark = [pytest.mark.live, pytest.mark.spread, pytest.mark.timeout(PATIENT_S)]
 
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text()
-    for path in sorted(
-        [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("samples/*/*.md")]
-    )
+    for pattern in ("*.md", "docs/**/*.md", "center/*.md", "samples/*/*.md", "tools/*/*.md")
+    for path in sorted(ROOT.glob(pattern))
 }
 RUN = {"python", "console"}
 NOT_RUN = {"diff", "dockerfile", "haproxy", "ini", "json", "nginx", "proto", "sh", "text", "yaml"}
@@ -47,12 +45,18 @@ def follow(reader, page):
 
 
 @pytest.mark.parametrize(
-    "page", [x for x in PAGES if x not in TUTORIAL and code_of(PAGES[x], *RUN)]
+    "page",
+    [
+        page if page == "README.md" else pytest.param(page, marks=pytest.mark.slow)
+        for page in PAGES
+        if page not in TUTORIAL and code_of(PAGES[page], *RUN)
+    ],
 )
 def test_a_page_works_as_it_stands(page, reader):
     follow(reader, page)
 
 
+@pytest.mark.slow
 def test_the_tutorial_works_and_its_programs_pass_strict_mypy(reader, mypy):
     for page in TUTORIAL:
         follow(reader, page)

@@ -95,6 +95,7 @@ def test_unknown_kinds_are_refused_with_what_would_be_right(kind: int) -> None:
         compress(kind, b"x")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [CompressType.GZIP, CompressType.ZLIB])
 def test_body_of_many_steps_that_does_not_shrink_comes_back(kind: int) -> None:
     body = random.Random(7).randbytes(3 * 1024 * 1024 + 5)

@@ -32,6 +32,7 @@ VALUES = st.recursive(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(KINDS, st.lists(VALUES, max_size=3), st.dictionaries(NAMES, VALUES, max_size=2))
 def test_arguments_come_back_as_passed(
@@ -41,6 +42,7 @@ def test_arguments_come_back_as_passed(
     assert decode_arguments(body, kind) == (positional, keywords)
 
 
+@pytest.mark.slow
 @given(KINDS, VALUES)
 def test_value_comes_back_as_returned(kind: int, value: Any) -> None:
     assert decode_value(encode_value(value, kind), kind) == value
@@ -156,6 +158,7 @@ def test_body_that_cannot_be_read_is_refused_by_name(kind: int, body: bytes) -> 
     assert replied.value.errno == Errno.BAD_RESPONSE
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(KINDS, st.binary(max_size=40))
 def test_any_body_is_read_or_refused(kind: int, body: bytes) -> None:

@@ -107,6 +107,7 @@ class Limited:
     size: int = Field(5, gt=0, alias="pageSize")
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     ("hint", "value"),
@@ -143,6 +144,7 @@ def test_everyday_types_arrive_in_both_directions(hint, value, kind):
         assert (found, type(found)) == (value, type(value))
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     ("hint", "value", "text"),

@@ -174,6 +174,7 @@ def test_a_result_is_converted_to_its_annotation(hint, value, sent, kind):
     assert (json.loads if kind == JSON else msgpack.unpackb)(data) == sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hint", [Any, Tree, list[Any], Line])
 def test_deep_nesting_is_refused(hint):
     opening = {Tree: '{"children":[', Line: '{"unknown":'}.get(hint, "[")
@@ -295,6 +296,7 @@ def test_a_tensor_is_refused_with_its_remedy(hint, ndim, kind):
         Codec(hint).encode(Tensor(ndim), kind)
 
 
+@pytest.mark.slow
 @BOTH
 def test_damaged_messages_raise_nothing_else(kind):
     rng = random.Random(27)

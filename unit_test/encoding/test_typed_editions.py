@@ -98,6 +98,7 @@ PLACES = {
 }
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize("base", [BaseModel, Forbidding, Frozen])
@@ -122,6 +123,7 @@ def asks_for_amount(value, info):
     return value if info.data["amount"] else None
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize(
@@ -200,6 +202,7 @@ UNFIT = {
 }
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize("name", UNFIT)
@@ -210,6 +213,7 @@ def test_a_default_that_cannot_travel_keeps_no_other_from_it(name, kind):
     assert crossed(own, money("USD", ByValue, x=UNFIT[name]), value, kind).currency == "JPY"
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize(
@@ -307,6 +311,7 @@ class Noting(BaseModel):
         return self
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize(
@@ -469,6 +474,7 @@ def without_excluded(value):
     return value
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize("seeds", [range(n, n + 40) for n in (0, 40)])
 def test_seeded_models_arrive_with_their_values_and_set_fields(seeds):
@@ -583,6 +589,7 @@ class Customer(BaseModel):
 CUSTOMER = Customer(card="private 42", key="private", password="private", fullName="Ada")
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     "place", [each for each in PLACES if each not in ("default instance", "factory")]
@@ -720,6 +727,7 @@ def test_each_client_of_a_process_follows_its_own_edition(wire):
                         client.call("EditionBank.halved", Halved(8))
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_each_server_of_a_process_follows_its_own_edition():
     with testing.serve(Bank(), edition="0.2") as old, testing.serve(Bank()) as usual:

@@ -113,6 +113,7 @@ def sums(depth, last):
     return {"sign": "+", "of": sums(depth - 1, last)} if depth else last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [MSGPACK, JSON])
 @pytest.mark.parametrize(
     ("hint", "valid", "costly"),
@@ -162,6 +163,7 @@ def test_a_reply_is_not_charged_for_what_validators_might_refuse(kind):
         codec.decode(encode(texts(2000), kind), kind)
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_request_is_charged_only_for_what_validators_do_refuse(kind):
     codec = Codec(dict[str, list[Stripped]]).limited(4_000_000)
@@ -177,6 +179,7 @@ def test_the_rows_of_a_call_by_name_are_not_charged_for_errors():
     assert Codec(Stripped).count(texts(1)[0]) == Codec(Stripped.__base__).count(texts(1)[0])
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_higher_limit_admits_more_values_than_plain_objects_may_have(kind):
     message = encode([0] * (BYTES_MAX // 100 + 1), kind)

@@ -103,6 +103,7 @@ def outcomes(hint, value, kind):
     return found
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("name", HINTS)
 def test_a_plan_agrees_with_the_general_one(name, kind, monkeypatch):
@@ -142,6 +143,7 @@ def test_the_keys_of_a_json_result_are_spelled_by_python_and_stay_distinct():
 # -- Pydantic's own dump, beside the writing of each field --------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(n, n + 25) for n in (0, 25, 50, 75)])
 def test_a_dump_arrives_as_the_fields_would(seeds, monkeypatch):
     cases = []

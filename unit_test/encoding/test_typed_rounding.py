@@ -57,6 +57,7 @@ def numbers(rng, count=8):
     return [rng.random() for _ in range(count)]
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     ("hint", "change", "make"),

@@ -37,6 +37,7 @@ def received(hint, data, kind=JSON):
     return Codec(hint, "it").decode(encode(data, kind), kind)
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("name", TYPES)
 def test_a_class_with_any_type_arrives_beside_an_untagged_class(name, kind):
@@ -110,6 +111,7 @@ def counted(data):
     return value
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("data", [PNG, b"abcd", b""])
 @pytest.mark.parametrize(
@@ -326,6 +328,7 @@ def test_an_error_deep_in_a_recursive_union_is_found_at_once(kind):
         received(Archive, data, kind)
 
 
+@pytest.mark.slow
 @BOTH
 def test_a_tuple_beside_a_constrained_member_does_not_crash_msgspec(kind):
     hint = tuple[str, str] | Annotated[int, msgspec.Meta(gt=0)]

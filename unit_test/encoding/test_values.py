@@ -94,6 +94,7 @@ def check_garbled(value: Any, cut: int, junk: bytes) -> None:
 
 
 # Drawing a tree costs far more than checking it, so each tree serves two checks.
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(trees(PACKED), st.integers(1, 130), st.integers(0, 400), st.binary(max_size=4))
 def test_msgpack_is_counted_exactly_and_garbled_bytes_are_left_to_the_decoder(
@@ -103,6 +104,7 @@ def test_msgpack_is_counted_exactly_and_garbled_bytes_are_left_to_the_decoder(
     check_garbled(value, cut, junk)
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     trees(PLAIN),
@@ -134,6 +136,7 @@ def test_sixteen_megabytes_of_empty_containers_are_never_made(bomb, monkeypatch,
     assert memory.peak_bytes < 1 << 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", [b"[],", b"{},", b'"",', b"0,", b"[ ],"])
 def test_sixteen_megabytes_of_empty_json_are_never_made(part, memory_used):
     bomb = b"[" + part * ((1 << 24) // len(part)) + b"0]"
@@ -142,6 +145,7 @@ def test_sixteen_megabytes_of_empty_json_are_never_made(part, memory_used):
     assert memory.peak_bytes < 2 * len(bomb)  # it is copied without commas
 
 
+@pytest.mark.slow
 def test_large_messages_pass() -> None:
     million = list(range(1 << 20))
     assert load_msgpack(msgpack.packb(million)) == million
@@ -151,6 +155,7 @@ def test_large_messages_pass() -> None:
     assert load_msgpack(msgpack.packb(["\0" * 300, blob])) == ["\0" * 300, blob]
 
 
+@pytest.mark.slow
 def test_as_many_values_as_there_may_be_pass() -> None:
     assert len(load_msgpack(b"\xdd\x00\x3f\xff\xff" + b"\xc0" * (VALUES_MAX - 1))) == VALUES_MAX - 1
     with pytest.raises(BoundError, match="^more than 4194304 values in one message$"):

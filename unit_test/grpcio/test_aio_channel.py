@@ -160,6 +160,7 @@ async def test_errors(connect, service):
             await channel.unary_stream(DOWN)(b"").read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["call", "task", "reader", "close"])
 @on_a_loop
 async def test_cancel(bare, connect, service, how):

@@ -63,6 +63,7 @@ def test_a_watch_has_the_tls_and_the_credentials_of_its_channel(start, tmp_path)
     assert f"no server is healthy; {server.address}: its health watch has ended" in error.details()
 
 
+@pytest.mark.slow
 def test_the_watches_follow_the_list_of_a_registry(start, tmp_path):
     first, second = start(b"a"), start(b"b")
     (listed := tmp_path / "servers").write_text(f"{first.address}\n")
@@ -87,6 +88,7 @@ def test_a_server_that_returns_gets_calls_again(start):
         settle(channel, b"b")
 
 
+@pytest.mark.slow
 def test_no_call_fails_while_a_server_replaces_its_connections(start):
     server = start(b"a", connection_age_max_s=0.1)
     with libevrpc.grpc.channel(server.address, options=OPTIONS) as channel:

@@ -214,6 +214,7 @@ def test_our_settings_count_from_the_environment_too(rpc_serve, monkeypatch):
         assert 40 < call.time_remaining() <= 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["grpc", "prpc"])
 def test_our_servers_by_their_center_with_a_token(rpc_serve, tmp_path, wire):
     (tmp_path / "list").write_text("1 127.0.0.1 {} {}".format(*free_ports(2)))

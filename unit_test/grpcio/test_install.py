@@ -114,6 +114,7 @@ def test_an_unchanged_program_gets_our_servers_and_channels(run):
     assert not errors
 
 
+@pytest.mark.slow
 def test_children_move_over_and_a_program_without_grpc_imports_nothing(run):
     words, _ = run(
         """
@@ -128,6 +129,7 @@ def test_children_move_over_and_a_program_without_grpc_imports_nothing(run):
     assert words == ["[]", "False", "False", "libevrpc.grpc.serving.installed"]
 
 
+@pytest.mark.slow
 def test_a_sitecustomize_of_an_agent_runs_and_wraps_our_factories(run, tmp_path):
     (tmp_path / "agent").mkdir()
     (tmp_path / "agent/sitecustomize.py").write_text(
@@ -143,6 +145,7 @@ def test_a_sitecustomize_of_an_agent_runs_and_wraps_our_factories(run, tmp_path)
         assert run(*program, command=command) == (["traced", "libevrpc"], "")
 
 
+@pytest.mark.slow
 def test_opentelemetry_traces_both_ends_after_install(run):
     words, errors = run(
         "import libevrpc.grpc; libevrpc.grpc.install()",
@@ -195,6 +198,7 @@ def test_a_late_install_is_refused_and_changes_nothing(run):
     assert "UsageError: grpc.server, grpc.insecure_channel, grpc.aio.server" in errors
 
 
+@pytest.mark.slow
 def test_our_own_factories_warn_once_of_each_wrapper_that_they_skip(run):
     _, errors = run(
         HELPERS,
@@ -213,6 +217,7 @@ def test_our_own_factories_warn_once_of_each_wrapper_that_they_skip(run):
     assert skipped == [f"grpc.{each}" for each in expected]
 
 
+@pytest.mark.slow
 def test_an_agent_inside_of_grpcio_is_named(run):
     _, errors = run(
         HELPERS, "import grpc._server; grpc._server._call_behavior = lambda: None; serve()"
@@ -220,6 +225,7 @@ def test_an_agent_inside_of_grpcio_is_named(run):
     assert "grpc._server._call_behavior, and sees no call of libevrpc" in errors
 
 
+@pytest.mark.slow
 def test_the_credentials_of_a_server(run):
     words, errors = run(
         HELPERS,
@@ -243,6 +249,7 @@ def test_the_credentials_of_a_server(run):
     assert "grpcio serves" not in errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", ["grpc", "grpc.aio"])
 def test_a_port_that_we_cannot_serve_gets_the_same_handlers_from_grpcio(run, library):
     words, errors = run(
@@ -279,6 +286,7 @@ def test_a_port_that_we_cannot_serve_gets_the_same_handlers_from_grpcio(run, lib
     assert errors.count("grpcio serves the channel to 'unix-abstract:") == 1
 
 
+@pytest.mark.slow
 def test_what_only_grpcio_has_stays_with_it(run):
     words, errors = run(
         HELPERS,
@@ -301,6 +309,7 @@ def test_what_only_grpcio_has_stays_with_it(run):
     assert errors.count("grpcio serves") == 7
 
 
+@pytest.mark.slow
 def test_a_process_that_gevent_has_patched_keeps_grpcio(run):
     words, errors = run(
         "from gevent import monkey; monkey.patch_select()",
@@ -318,6 +327,7 @@ def token_file(tmp_path):
     return str(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["TOKEN_FILE", "TLS_CERT_FILE"])
 def test_no_port_escapes_the_protection_that_the_environment_asks_for(run, token_file, setting):
     own = trustme.CA().issue_cert("127.0.0.1").private_key_and_cert_chain_pem
@@ -328,11 +338,13 @@ def test_no_port_escapes_the_protection_that_the_environment_asks_for(run, token
     assert "would ignore the tokens" in errors
 
 
+@pytest.mark.slow
 def test_a_wrong_variable_is_an_error_and_no_reason_for_grpcio(run):
     _, errors = run(HELPERS, "serve()", status=1, LIBEVRPC_SERVER_WORKERS="many")
     assert "LIBEVRPC_SERVER_WORKERS" in errors
 
 
+@pytest.mark.slow
 def test_only_our_own_targets_get_the_token_of_the_environment(run, token_file):
     words, _ = run(
         HELPERS,
@@ -348,6 +360,7 @@ def test_only_our_own_targets_get_the_token_of_the_environment(run, token_file):
     assert words == ["0", "1"]
 
 
+@pytest.mark.slow
 def test_the_registry_comes_from_the_environment(run, tmp_path):
     peer, client = free_ports(2)
     (tmp_path / "list").write_text(f"1 127.0.0.1 {peer} {client}\n")
@@ -366,6 +379,7 @@ def test_the_registry_comes_from_the_environment(run, tmp_path):
     assert words == ["found"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before_stop", ["", "pool.shutdown(wait=False)"])
 def test_the_exit_waits_for_a_handler_that_the_stop_has_left(run, before_stop):
     program = f"""
@@ -394,6 +408,7 @@ def test_the_exit_waits_for_a_handler_that_the_stop_has_left(run, before_stop):
     assert ours == run(HELPERS, program, command=())[0] == ["stop", "handler", "exit"]
 
 
+@pytest.mark.slow
 def test_a_list_without_a_policy_stays_with_its_first_server_that_works(run):
     words, _ = run(
         HELPERS,
@@ -409,6 +424,7 @@ def test_a_list_without_a_policy_stays_with_its_first_server_that_works(run):
     assert words == ["a" * 8, "b" * 8]
 
 
+@pytest.mark.slow
 def test_the_wait_for_a_connection_raises_the_error_of_a_refused_stream(run):
     """Google's clients retry only such an error, and not one that the first read raises."""
     program = """
@@ -437,6 +453,7 @@ def test_the_wait_for_a_connection_raises_the_error_of_a_refused_stream(run):
     assert run(HELPERS, program)[0] == run(HELPERS, program, command=())[0] == ["later"]
 
 
+@pytest.mark.slow
 def test_the_proxy_variables(run):
     program = """
         for name in ("http_proxy", "https_proxy", "grpc_proxy"):
@@ -458,6 +475,7 @@ def test_the_proxy_variables(run):
     assert (seen[0][0], len(set(seen[0][1]))) == (["echo"] * 4, 3)
 
 
+@pytest.mark.slow
 def test_without_install_a_proxy_variable_is_named_once(run):
     program = """
         import libevrpc.grpc
@@ -485,6 +503,7 @@ def test_the_command_replaces_the_process_and_gets_its_own_arguments():
     assert process.returncode == -signal.SIGPIPE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "text"),
     [([], "name a command"), (["--", "server.py"], "libevrpc run python server.py")],
@@ -494,6 +513,7 @@ def test_a_command_that_cannot_run(words, text):
     assert (done.returncode, text in done.stderr) == (2, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "status", "text"),
     [
@@ -505,6 +525,7 @@ def test_a_python_without_libevrpc_or_without_grpcio(run, program, status, text)
     assert text in run(f"import sys; {program}", status=status)[1]
 
 
+@pytest.mark.slow
 def test_the_order_of_the_path_does_not_matter(run):
     words, _ = run(
         """
@@ -518,6 +539,7 @@ def test_the_order_of_the_path_does_not_matter(run):
     assert words == ["True", "libevrpc"]
 
 
+@pytest.mark.slow
 def test_what_programs_observe_beside_the_calls_is_as_on_grpcio(run):
     program = """
         import logging, queue, threading
@@ -561,6 +583,7 @@ def test_what_programs_observe_beside_the_calls_is_as_on_grpcio(run):
     assert run(HELPERS, "import grpc.experimental", program) == (theirs, "")
 
 
+@pytest.mark.slow
 def test_the_variables_of_a_cluster_do_not_reach_a_foreign_server(run, tmp_path):
     issuer = trustme.CA()
     issuer.cert_pem.write_to_path(tmp_path / "ca.pem")
@@ -583,6 +606,7 @@ def test_the_variables_of_a_cluster_do_not_reach_a_foreign_server(run, tmp_path)
     assert words == ["echo", "libevrpc", "echo"]
 
 
+@pytest.mark.slow
 def test_names_in_certificates_count_as_on_grpcio(run):
     program = """
         def outcome(certificate, name, option="ssl_target_name_override"):
@@ -602,6 +626,7 @@ def test_names_in_certificates_count_as_on_grpcio(run):
         assert run(HELPERS, TLS, program, command=command)[0] == ["True", "True", "True", "False"]
 
 
+@pytest.mark.slow
 def test_a_server_answers_no_health_check_that_grpcio_would_not(run):
     program = """
         import json
@@ -615,6 +640,7 @@ def test_a_server_answers_no_health_check_that_grpcio_would_not(run):
         assert run(HELPERS, program, command=command)[0] == ["echo", "UNIMPLEMENTED"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("servicer", ["HealthServicer", "aio.HealthServicer"])
 def test_the_readiness_follows_the_programs_health_service(run, servicer):
     words, _ = run(
@@ -652,6 +678,7 @@ def test_the_readiness_follows_the_programs_health_service(run, servicer):
     assert words == ["True", "False", "100000", "16384", "16384", "40000"]
 
 
+@pytest.mark.slow
 def test_the_readiness_calls_no_code_of_the_program(run):
     program = """
         import functools, types
@@ -670,6 +697,7 @@ def test_the_readiness_calls_no_code_of_the_program(run):
     assert run(program)[0] == ["True", "False", "False"]
 
 
+@pytest.mark.slow
 def test_more_cases_that_stay_with_grpcio(run):
     words, errors = run(
         HELPERS,
@@ -690,6 +718,7 @@ def test_more_cases_that_stay_with_grpcio(run):
     assert "secret" not in errors
 
 
+@pytest.mark.slow
 def test_a_python_without_grpcio_finds_none_and_keeps_its_own_folder(run, tmp_path):
     program = """
         import importlib.util, os, sys
@@ -703,6 +732,7 @@ def test_a_python_without_grpcio_finds_none_and_keeps_its_own_folder(run, tmp_pa
     assert run(program)[0] == ["None", "True"]
 
 
+@pytest.mark.slow
 def test_the_command_says_what_has_moved_and_what_cannot(run):
     program = "import grpc; grpc.insecure_channel('127.0.0.1:1')"
     assert run(program, command=(*RUN, "--verbose"))[1].endswith("uses libevrpc\n")
@@ -713,6 +743,7 @@ def test_the_command_says_what_has_moved_and_what_cannot(run):
     assert not run("", command=(*RUN, sys.executable, "-c", "", "-I"))[1]
 
 
+@pytest.mark.slow
 def test_other_users_of_the_import_system(run):
     program = """
         import importlib.machinery, pkgutil, sys
@@ -727,6 +758,7 @@ def test_other_users_of_the_import_system(run):
     assert run(program)[0] == ["libevrpc", "None", "None"]
 
 
+@pytest.mark.slow
 def test_calls_without_a_channel_of_their_own_are_served(run):
     program = """
         from grpc import _simple_stubs, experimental
@@ -762,6 +794,7 @@ def test_the_stand_in_alone_finds_no_grpcio_or_another_package(run, tmp_path):
     assert run(program, command=(*RUN, *launcher)) == (["grpc", "other", "False"], "")
 
 
+@pytest.mark.slow
 def test_an_error_of_a_hidden_sitecustomize_is_shown(run, tmp_path):
     (tmp_path / "agent").mkdir()
     (tmp_path / "agent/sitecustomize.py").write_text("import missing_agent")
@@ -779,6 +812,7 @@ def test_the_preloaded_modules_do_nothing_under_their_own_names(run):
     assert run(program, command=()) == (["True", "False"], "")
 
 
+@pytest.mark.slow
 def test_secure_asyncio_channels_move_over_unless_only_grpcio_can_serve_them(run):
     program = """
         async def main():

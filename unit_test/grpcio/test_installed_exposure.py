@@ -173,6 +173,7 @@ def test_a_server_that_is_not_installed_answers_everything_in_edition_0_4(start,
     assert not warnings(caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [

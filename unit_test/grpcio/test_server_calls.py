@@ -50,6 +50,7 @@ def unary(function, way=fixed):
     return way(M=handler("unary_unary", function))
 
 
+@pytest.mark.slow
 @both
 @ways
 @pytest.mark.parametrize("aio", [False, True])

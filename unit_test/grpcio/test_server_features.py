@@ -238,6 +238,7 @@ def test_grpcios_interceptors_guard_all_protocols(site):
     assert "no page" not in over_http(site.address, "GET", "/rpcz")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aio", [False, True])
 @pytest.mark.parametrize("asked_by", ["nobody", "keyword", "variable", "file"])
 def test_pages_show_error_texts_only_on_request(site, aio, asked_by, tmp_path, monkeypatch):
@@ -295,6 +296,7 @@ server.stop(1).wait()
 """
 
 
+@pytest.mark.slow
 def test_several_processes_have_the_credentials_of_the_port(site):
     issuer = trustme.CA()
     pem = issuer.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.bytes().decode()
@@ -321,6 +323,7 @@ def test_it_is_in_its_registry_until_it_stops(site):
         assert not registry.addresses
 
 
+@pytest.mark.slow
 def test_importing_libevrpc_does_not_import_grpcio():
     code = "import sys, libevrpc.testing; sys.exit('grpc' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -10,10 +10,12 @@ import pytest
 
 from libevrpc.protocols.prpc.codec import encode_request
 from unit_test.interop.clusters import CALM, Cluster, Process, wait_until
+from unit_test.support.parallel import PATIENT_S
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+pytestmark = pytest.mark.live
 
 
+@pytest.mark.slow
 def test_three_centers_elect_one_leader_that_all_follow(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.leader()
@@ -34,6 +36,8 @@ def test_three_centers_elect_one_leader_that_all_follow(tmp_path: Path) -> None:
         wait_until(all_follow_one, what=cluster.logs())
 
 
+# It is not marked slow, so that `make test` has real elections.
+@pytest.mark.timeout(PATIENT_S)
 def test_a_leader_that_is_killed_frozen_or_stopped_is_replaced_and_follows(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         for end in (Process.kill, Process.freeze, Process.end):
@@ -48,6 +52,7 @@ def test_a_leader_that_is_killed_frozen_or_stopped_is_replaced_and_follows(tmp_p
                 cluster.restart(leader)
 
 
+@pytest.mark.slow
 def test_a_center_alone_has_no_leader_but_keeps_serving_its_map(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.leader()
@@ -65,6 +70,7 @@ def test_a_center_alone_has_no_leader_but_keeps_serving_its_map(tmp_path: Path) 
         assert cluster.servers_at(last) == [address]
 
 
+@pytest.mark.slow
 def test_epochs_grow_over_restarts_of_every_center(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         _, address = cluster.server()
@@ -98,6 +104,7 @@ def junk_for(port: int) -> None:
                 continue
 
 
+@pytest.mark.slow
 def test_junk_on_both_ports_changes_nothing(tmp_path: Path) -> None:
     with Cluster(tmp_path, settings=CALM) as cluster:
         leader = cluster.leader()

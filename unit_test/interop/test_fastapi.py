@@ -95,6 +95,7 @@ def nested(rng, kind):
     return kind
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_argument_arrives_as_in_a_local_call(seed):
     rng = random.Random(seed)
@@ -128,6 +129,7 @@ def readable(data):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_result_is_the_json_of_fastapi(seed):
     rng = random.Random(seed)
@@ -192,6 +194,7 @@ def session():
     engine.dispose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hint", "query"),
     [
@@ -282,6 +285,7 @@ def test_the_known_differences(hint, give, theirs, ours):
         assert (both.theirs("give"), both.ours("give")) == (theirs, ours)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [None, {}, {"value": "x"}, [], MemberRow()])
 def test_both_refuse_an_invalid_result(value):
     with Both(Score, lambda: value) as both:

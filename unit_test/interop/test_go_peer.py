@@ -89,6 +89,7 @@ def gee_port() -> Iterator[RpcServer]:
     server.stop(0.0)
 
 
+@pytest.mark.slow
 @DIALECTS
 @WAYS
 def test_a_go_client_calls_our_server(
@@ -114,6 +115,7 @@ def serving(peer: Path, dialect: Dialect) -> Iterator[tuple[str, str]]:
         yield plain, connected
 
 
+@pytest.mark.slow
 @DIALECTS
 @WAYS
 def test_our_client_calls_a_go_server(peer: Path, dialect: Dialect, way: str) -> None:
@@ -228,6 +230,7 @@ ALL = st.builds(
 )
 
 
+@pytest.mark.slow
 def test_values_come_back_from_go_as_they_went(peer: Path) -> None:
     with subprocess.Popen(
         [peer, "gob"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1

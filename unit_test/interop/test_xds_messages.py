@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
 from launch.xds.clients import INSTALLED
 
 from center.xds import resources
@@ -48,6 +49,7 @@ print(ads_pb2.DESCRIPTOR.services_by_name["AggregatedDiscoveryService"].methods[
 """
 
 
+@pytest.mark.slow
 def test_names_numbers_and_types_are_those_of_the_originals():
     originals = INSTALLED / "python"
     require("" if originals.is_dir() else "xds-protos")

@@ -143,6 +143,7 @@ def test_a_forked_child_has_sockets_of_its_own(site):
     assert result_in_child(lambda: any(client._idle) + client.get_host(1, 1)[1]) == 7  # noqa: SLF001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 def test_the_agent_moves_to_the_other_route_service(site, fault):
     site.change([1])
@@ -178,6 +179,7 @@ def start_hosts(site, count):
     return hosts
 
 
+@pytest.mark.slow
 def test_a_failing_server_gets_only_probes_from_every_client(site, monkeypatch):
     monkeypatch.setattr("libevrpc.registry.backends.lars.adapter.ANSWER_S", WAIT_S)
     bad, *_ = start_hosts(site, 3)
@@ -202,6 +204,7 @@ def test_calls_to_a_single_server_are_reported_too(site):
     wait_until(lambda: list(site.counts().values()) == [(10, 40)])
 
 
+@pytest.mark.slow
 def test_no_call_fails_while_the_agent_is_frozen_killed_and_restarted(site):
     start_hosts(site, 2)
     service = site.routes(f"{LOCAL}:{free_ports(1)[0]}")

@@ -120,6 +120,7 @@ def test_a_slow_thread_does_not_create_a_dropped_table_again(tmp_path, monkeypat
             database.audit_trail((), 1)
 
 
+@pytest.mark.slow
 def test_the_six_tables_of_lars_are_enough(each_site, caplog):
     reporter = each_site.reporter()
     peer = each_site.connect(reporter)

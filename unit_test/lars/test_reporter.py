@@ -56,6 +56,7 @@ def test_a_commit_whose_answer_is_lost_counts_once(each_site, monkeypatch):
     assert each_site.counts() == {1: (2, 1)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fate", ["committed", "rolled back", "changed by another program"])
 def test_an_unconfirmed_commit_counts_once_without_a_history(each_site, monkeypatch, fate):
     store, commit = each_site.database.store_counts, sa.Connection.commit

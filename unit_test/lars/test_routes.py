@@ -30,6 +30,7 @@ def test_creation_and_deletion_are_pushed_to_all_subscribers(each_site):
     assert other.ask(2, 2) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "reload_s"), [(77, 3600), (0, 0.05)])
 def test_edits_by_hand_with_an_unchanged_version(site, version, reload_s, monkeypatch):
     monkeypatch.setattr("libevrpc.lars.routes.VERSION_STEP_S", 3.0)  # a busy machine's second
@@ -110,6 +111,7 @@ def join_and_leave(site, registry, modid):
     assert service.statistics()["bad_tag"]
 
 
+@pytest.mark.slow
 def test_servers_join_through_centers(site, tmp_path):
     with CenterCluster(tmp_path, 1) as cluster:
         join_and_leave(site, cluster.target(), 1)
@@ -146,11 +148,13 @@ def test_registries_are_pushed_without_a_database(site, tmp_path):
         site.routes(registry="dns://localhost:1")
 
 
+@pytest.mark.slow
 def test_changes_at_once_get_versions_of_their_own(each_site):
     with ThreadPoolExecutor(4) as pool:
         assert len(set(pool.map(lambda port: each_site.change([port]), range(1, 13)))) == 12
 
 
+@pytest.mark.slow
 def test_the_commands(each_site, capsys):
     def run(line, *more, status=0):
         assert (
@@ -193,6 +197,7 @@ def test_the_commands(each_site, capsys):
         ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("location", "status"),
     [
@@ -239,6 +244,7 @@ def report(site, batch, *ports, cmdid=1):
     site.database.store_counts(batch, rows)
 
 
+@pytest.mark.slow
 def test_a_deleted_host_leaves_the_status_of_its_module(each_site):
     each_site.change([1, 2, 3])
     report(each_site, "a", 1, 2, 3, 4)  # a registry may have the host with port 4

@@ -233,6 +233,7 @@ def decoded(module, side, *parts):
     return [value_of(event) for part in parts for event in decoder.receive_data(part)]
 
 
+@pytest.mark.slow
 @needs_c
 @pytest.mark.parametrize("side", ["server", "client"])
 @given(data=st.data())
@@ -251,6 +252,7 @@ def damaged(rng, frame):
     return bytes(data[: rng.choice((len(data), rng.randrange(len(data))))])
 
 
+@pytest.mark.slow
 @needs_c
 @pytest.mark.untraced
 @pytest.mark.parametrize("side", ["server", "client"])
@@ -304,6 +306,7 @@ def random_request(rng, number, checksum):
     return codec.encode_request(ECHO.full_name, name, number, payload, **more)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline", [True, False])
 def test_the_fast_path_answers_as_the_general_one_at_any_cut(serve, inline):
     def answers(checksum):
@@ -353,6 +356,7 @@ def passing(call):
     yield
 
 
+@pytest.mark.slow
 @needs_all_c
 @pytest.mark.parametrize("inline", [True, False])
 @pytest.mark.parametrize("feature", ["controller", "metadata", "interceptor", "tls", "token"])
@@ -479,6 +483,7 @@ with server:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline", [True, False])
 def test_an_allocation_that_fails_costs_at_most_a_connection(inline):
     pytest.importorskip("_testcapi")
@@ -528,6 +533,7 @@ print(failures > 0, pool.can_run_loop(1))
 """
 
 
+@pytest.mark.slow
 @needs_c
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="locks of Python 3.14 allocate nothing")
 def test_an_allocation_that_fails_does_not_leave_the_workers_locked():

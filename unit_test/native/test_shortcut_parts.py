@@ -50,6 +50,7 @@ def decoded(decoder, block):
     return found, decoder.decoded_bytes, decoder.plausible_bytes, decoder.fields, decoder.used_bytes
 
 
+@pytest.mark.slow
 def test_header_blocks_are_decoded_as_in_python():
     rng, outcomes = random.Random(1), set()
     for _ in range(400):
@@ -141,6 +142,7 @@ def through_chain(acts, repeatable, failing_check, steps):
     return [*log, call.response, len(call._entered_), call._repeats_left_]
 
 
+@pytest.mark.slow
 @needs_all_c
 def test_interceptors_are_driven_as_in_python():
     kinds = "yields", "refuses", "answers", "answers and yields", "returns", "repeats", "raises"

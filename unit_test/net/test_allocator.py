@@ -38,6 +38,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="mallopt is glibc's")
 @pytest.mark.parametrize(
@@ -170,6 +171,7 @@ with server, RpcClient(server.address, timeout_s=20) as client:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_a_server_owns_its_children_but_not_their_parent():
     assert subprocess.check_output([sys.executable, "-c", FORKING]) == b"True False\n"

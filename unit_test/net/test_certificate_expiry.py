@@ -124,6 +124,7 @@ def test_dates_agree_with_cryptography(year):
     assert [each.end_s == end_s for each in chain_of_pem(chain)] == [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "form",
     [

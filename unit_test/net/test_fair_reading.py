@@ -75,6 +75,7 @@ def flooded(total: int, owner: _Costly) -> Iterator[EventLoop]:
     loop.stop(WAIT_S)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_a_connection_is_read_in_pieces_that_cost_its_share() -> None:
     owner = _Costly(400_000, 2e-6)

@@ -77,6 +77,7 @@ def test_every_protocol(rpc_serve, pem):
     assert ask(served, ssl_context=context) == "old"
 
 
+@pytest.mark.slow
 def test_threads_share_a_connection_whose_buffers_fill(rpc_serve, pem):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pem())
@@ -87,6 +88,7 @@ def test_threads_share_a_connection_whose_buffers_fill(rpc_serve, pem):
         assert list(client.stub(KINDS).Both(sent)) == list(replies) == sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server", "client", "error", "logged"),
     [

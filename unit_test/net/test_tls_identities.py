@@ -95,6 +95,7 @@ def test_cached_endpoints_have_the_name(rpc_serve, pem, monkeypatch, tmp_path):
     ask(target, tls_ca_file=pem())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["health"], ["describe"], ["list"], ["call", "Who.name"]])
 def test_the_command_line_checks_the_name(rpc_serve, pem, monkeypatch, words):
     monkeypatch.setenv("LIBEVRPC_CLIENT_TLS_CA_FILE", pem())
@@ -120,6 +121,7 @@ def center(folder, **settings):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("own", "clients", "mode"),
     [(ROOT, None, "auto"), (TEAM, SIBLING, "optional"), (TEAM, TEAM, "required")],

@@ -27,6 +27,7 @@ def stress(work, rounds):
             list(pool.map(lambda n: (barrier.wait(WAIT_S), work(n)), range(THREADS)))
 
 
+@pytest.mark.slow
 def test_requests_keep_their_own_names_while_the_shared_heads_are_replaced():
     def cut(number):
         decoder = PrpcDecoder("server", MessageLimits())
@@ -71,6 +72,7 @@ def test_header_blocks_are_decoded_alike_on_all_threads():
     stress(decode, rounds=40)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 def test_threads_that_share_connections_get_their_own_replies(serve, wire):
     serving = serve(threads=2)

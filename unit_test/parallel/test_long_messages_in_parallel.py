@@ -16,6 +16,7 @@ from unit_test.support.threads import on_threads
 STEPS = 25_000
 
 
+@pytest.mark.slow
 def test_threads_cut_the_parts_of_one_message():
     def first_bytes(_):
         taken = []

@@ -76,6 +76,7 @@ def test_a_method_counts_the_calls_of_all_loops(serve, inline):
     assert [counts.calls, *(each.calls for each in counts.methods)] == [THREADS * 100] * 2
 
 
+@pytest.mark.slow
 def test_a_limit_admits_no_call_too_many(serve):
     serving, inside, seen = serve(threads=THREADS, concurrency_max="Work.run=2"), [], []
 

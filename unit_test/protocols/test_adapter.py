@@ -86,6 +86,7 @@ WHOLE = [PRPC, DROPPED, b"LINE1\n", b"LONGER:2\n", b"KEEP:3\n", b"LINE!\n"]
 MESSAGES = st.sampled_from([*WHOLE, b"LO", b"PRPC", b"LINE", b"what", b"\n"])
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.lists(MESSAGES, max_size=7).map(b"".join), CUTS)
 def test_any_cut_gives_the_same_events(data: bytes, at: list[int]) -> None:
@@ -101,6 +102,7 @@ def test_any_cut_gives_the_same_events(data: bytes, at: list[int]) -> None:
     assert events == feed(switch(), [data])
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(st.binary(max_size=200), CUTS)
 def test_without_adapters_it_is_the_prpc_decoder(data: bytes, at: list[int]) -> None:

@@ -161,6 +161,7 @@ def test_stream_split_at_every_byte(name: str) -> None:
         assert feed(switch(), [data[:at], b"", data[at:], b""]) == events, at
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.lists(st.sampled_from([PRPC, OTHER, toy(b"x"), toy(b"die"), b"{\n", b"toy:", b"PR"])), CUTS
@@ -170,6 +171,7 @@ def test_any_cut_of_any_protocols_gives_the_same_events(pieces: list[bytes], at:
     assert feed(switch(), cut(data, at)) == feed(switch(), [data])
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.lists(st.sampled_from([PRPC, OTHER, frame(b"\xff"), b"junk", b"P"]) | st.binary(max_size=9)),

@@ -80,6 +80,7 @@ def harness(agent: ConsulAgent, tmp_path: Path) -> ConsulHarness:
     return ConsulHarness(agent, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case",
     [
@@ -251,6 +252,7 @@ def test_malformed_entries_are_skipped_and_logged_once(caplog: pytest.LogCapture
     assert caplog.text.count("ignored an instance") == len(bad)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "requests"), [("", 2), (answer("", status=403), 1)])
 def test_only_what_may_be_registered_is_removed(first: str, requests: int) -> None:
     with mock(first, answer("", status=404)) as (target, paths):

@@ -134,6 +134,7 @@ KEYS = ("v", "address", "services", "weight", "tags", "limit", "servers")
 json_records = st.fixed_dictionaries({}, optional=dict.fromkeys(KEYS, json_values))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=60) | json_records.map(lambda found: json.dumps(found).encode()))
 def test_any_bytes_are_a_record_or_a_registry_error(encoded: bytes) -> None:
     for decode in (decode_record, decode_list):

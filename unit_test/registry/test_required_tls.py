@@ -54,6 +54,7 @@ def plaintext(request, tmp_path):
     assert set(beginnings) - {b""} == {HELLO}
 
 
+@pytest.mark.slow
 def test_a_server_never_falls_back_to_plaintext(plaintext):
     target, beginnings = plaintext
     server = RpcServer("127.0.0.1:0", registry=target.replace("/a.B", ""), drain_s=0.0)
@@ -62,6 +63,7 @@ def test_a_server_never_falls_back_to_plaintext(plaintext):
         wait_until(lambda: len(beginnings) >= 3)
 
 
+@pytest.mark.slow
 def test_a_client_never_falls_back_to_plaintext(plaintext):
     target, beginnings = plaintext
     with RpcClient(target, timeout_s=0.01) as client:
@@ -76,6 +78,7 @@ def test_the_command_sends_no_plaintext(plaintext, capsys):
     assert "does not answer with TLS" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_route_service_sends_no_plaintext(plaintext):
     target, beginnings = plaintext
     with RouteService("127.0.0.1:0", registry=target.replace("/a.B", ""), start_wait_s=0.0):

@@ -197,6 +197,7 @@ def test_a_registry_can_add_its_scheme() -> None:
     assert (target.scheme, target.path) == ("file", "/etc/servers")
 
 
+@pytest.mark.slow
 @given(
     st.text(max_size=40)
     | st.from_regex(r"(list|center|zk|http|dns|file|x)://[a-z0-9:,;=./?&]{0,30}")

@@ -43,6 +43,7 @@ def test_no_bytes_are_recognized_by_two_protocols(head: bytes) -> None:
     assert len(takers(head)) <= 1
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(st.text(min_size=1, max_size=20), st.binary(max_size=30), st.integers(5, PROBE_BYTES_MAX))
 def test_no_other_adapter_recognizes_frames_of_prpc_and_streaming(

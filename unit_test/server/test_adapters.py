@@ -160,6 +160,7 @@ def test_broken_stream_is_closed(serving: Serving, talk: MessageHandler) -> None
     assert behind.rest().rstrip("\n") in ("", ok("hold"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline", [False, True])
 def test_close_behind_a_reply_loses_none_of_it(
     serve: Callable[..., Serving], talk: MessageHandler, inline: bool
@@ -216,6 +217,7 @@ def test_finished_connection_does_not_wait_for_ever(serving: Serving, talk: Mess
     wait_until(lambda: serving.server.statistics().connections == 0)
 
 
+@pytest.mark.slow
 def test_held_back_requests_are_bounded_and_then_answered(
     serve: Callable[..., Serving], talk: MessageHandler
 ) -> None:
@@ -241,6 +243,7 @@ def test_held_back_requests_are_bounded_and_then_answered(
     assert peer.line() == ok("more")
 
 
+@pytest.mark.slow
 def test_inline_handlers_hold_nothing_back(
     serve: Callable[..., Serving], talk: MessageHandler
 ) -> None:
@@ -457,6 +460,7 @@ def test_a_late_answer_of_a_stopped_server_is_dropped(
     assert peer.ended()
 
 
+@pytest.mark.slow
 def test_calls_wait_while_too_many_replies_are_unread(
     serve: Callable[..., Serving], talk: MessageHandler
 ) -> None:

@@ -44,6 +44,7 @@ def test_unknown_names_get_the_numbers_that_brpc_gives(serving: Serving) -> None
         assert error(raw)[0] == errno
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline", [False, True])
 def test_bad_requests_cost_only_themselves(serve: Callable[..., Serving], inline: bool) -> None:
     raw = serve(inline=inline).raw()

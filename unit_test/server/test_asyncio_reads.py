@@ -146,6 +146,7 @@ def test_an_idle_server_gets_its_loop_back_and_keeps_no_descriptor():
         wait_until(lambda: len(os.listdir("/proc/self/fd")) == descriptors)
 
 
+@pytest.mark.slow
 def test_async_calls_alone_do_not_keep_the_loop_on_a_worker(no_takeover, readers, monkeypatch):
     monkeypatch.setattr(executors, "TAKEOVER_S", NEVER_S)
     # A preempted `plain` would count as slow, and its next call would recall the loop.
@@ -194,6 +195,7 @@ def test_steady_async_calls_keep_the_loop_on_asyncio(no_takeover, readers, monke
         assert readers.count("libevrpc-asyncio") > 80
 
 
+@pytest.mark.slow
 def test_a_forked_child_keeps_no_descriptor_of_the_loop(no_takeover):
     def count_epolls():
         return list(open_files().values()).count("anon_inode:[eventpoll]")

@@ -90,6 +90,7 @@ def caught(function, *arguments):
     return found.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "base"),
     [
@@ -138,6 +139,7 @@ def test_the_text_is_also_withheld_if_the_list_fails_when_it_is_read(kind):
         assert [SECRET in each.text for each in errors_of(served)] == [False, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "options", "words"),
     [

@@ -278,6 +278,7 @@ def logged_until_sigterm(code: str, *arguments: str) -> int:
         return program.wait(WAIT_S)
 
 
+@pytest.mark.slow
 def test_a_server_loses_no_line_at_sigterm(tmp_path: Path) -> None:
     assert logged_until_sigterm(SERVER, str(tmp_path)) == 0
     (file,) = tmp_path.iterdir()
@@ -286,6 +287,7 @@ def test_a_server_loses_no_line_at_sigterm(tmp_path: Path) -> None:
     assert said.splitlines()[-1].endswith("stopped")
 
 
+@pytest.mark.slow
 def test_a_client_program_loses_no_line_at_sigterm(serving: Serving, tmp_path: Path) -> None:
     ended = logged_until_sigterm(CLIENT, str(tmp_path), serving.address)
     assert ended == -signal.SIGTERM

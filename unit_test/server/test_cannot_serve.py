@@ -166,6 +166,7 @@ def call(address, method, timeout_s=WAIT_S):
         return client.future(f"Work.{method}").exception()
 
 
+@pytest.mark.slow
 def test_serve_exits_with_a_failure_after_the_lifespan_has_ended(serve):
     server = serve(edition="0.4")
     call(server.address, "end")

@@ -93,6 +93,7 @@ def annotated(self, request, c: ServerController | None = None):
     return shown(c)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decorators", [(), (hiding,), (wrapping,), (hiding, wrapping, hiding)])
 @pytest.mark.parametrize(
     ("handler", "second"),

@@ -26,6 +26,7 @@ def test_only_the_excess_is_refused(load):
     assert share_served(calls, 10) > 0.95 / load
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("places", "run_s", "rate"),
     [

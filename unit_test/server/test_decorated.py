@@ -59,6 +59,7 @@ def stacked(function):
 DECORATORS = [by_position, renaming, Binding, Storing, stacked, pydantic.validate_call]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("decorator", "typed"), [*itertools.product(DECORATORS, [False, True]), (Partial, True)]
 )

@@ -44,6 +44,7 @@ def test_the_end_of_the_drain_fails_only_the_calls_that_still_run(world, rpc_ser
     assert jobs.ran == [2.9, 3.1]
 
 
+@pytest.mark.slow
 def test_a_stop_waits_for_a_reply_that_leaves_slowly(world, rpc_serve, wire):
     served = rpc_serve(Jobs())
     world.link(served.address).bytes_per_s = 1e6
@@ -54,6 +55,7 @@ def test_a_stop_waits_for_a_reply_that_leaves_slowly(world, rpc_serve, wire):
         assert len(future.result()) == 3_000_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_s", [0.001, 0.04, 0.2])
 def test_calls_that_cross_the_goaway_run_exactly_once(world, rpc_serve, wire, delay_s):
     jobs = Jobs()

@@ -9,7 +9,7 @@ import pytest
 from libevrpc import RpcClient
 from unit_test.support.rpc import WAIT_S
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PYTHON = [sys.executable, "-W", "ignore::DeprecationWarning", "-c"]  # about forks, from 3.12 on
 SERVER = """

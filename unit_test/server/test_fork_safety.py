@@ -50,6 +50,7 @@ def test_pytorch_gets_a_new_seed_unless_the_program_has_seeded_it(imported, seed
     assert "exec_module" not in vars(torch.__spec__.loader)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "is_reseeded"),
     [
@@ -69,6 +70,7 @@ def test_numpy_gets_a_new_seed_unless_the_program_has_seeded_it(imported, code, 
     assert module.seed is numpy.random.seed
 
 
+@pytest.mark.slow
 def test_a_native_thread_counts_unless_the_import_of_a_known_library_has_started_it(imported):
     text = "import ctypes\nlibc, thread = ctypes.CDLL(None), ctypes.c_ulong()\n"
     text += "semaphore = ctypes.create_string_buffer(64)\nlibc.sem_init(semaphore, 0, 0)\n"
@@ -86,6 +88,7 @@ def test_a_native_thread_counts_unless_the_import_of_a_known_library_has_started
         polars.libc.pthread_join(polars.thread, None)
 
 
+@pytest.mark.slow
 def test_an_open_process_pool_is_found_even_if_it_is_frozen(monkeypatch):
     monkeypatch.setattr(fork_safety, "_other_threads", str)
     with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
@@ -141,6 +144,7 @@ def with_a_thread(function):
         return function()
 
 
+@pytest.mark.slow
 def test_a_generator_of_another_kind_is_reseeded_and_an_old_numpy_is_left_alone(monkeypatch):
     earlier = numpy.random.get_bit_generator()
     numpy.random.set_bit_generator(generator := numpy.random.PCG64())

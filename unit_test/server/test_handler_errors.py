@@ -57,6 +57,7 @@ def pair(request: pytest.FixtureRequest) -> Iterator[tuple[str, Refusing]]:
         server.stop(0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["raises", "sets", "defers"])
 def test_a_call_that_its_handler_refuses_is_executed_once(
     pair: tuple[str, Refusing], method: str
@@ -71,6 +72,7 @@ def test_a_call_that_its_handler_refuses_is_executed_once(
     assert handler.runs == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("errno", [2003, 1009, 1014, 1016, 1018, 2005, 104, 111])
 def test_errors_of_nested_calls_are_answers_too(pair: tuple[str, Refusing], errno: int) -> None:
     target, handler = pair
@@ -86,6 +88,7 @@ REPEATED_BY_BRPC = [2, 32, 61, 104, 110, 111, 112, 1007, 1009, 1011, 1014, 1017,
 another request."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("errno", REPEATED_BY_BRPC)
 @pytest.mark.parametrize("method", ["raises", "defers"])
 def test_no_handler_sends_a_number_that_brpc_repeats(
@@ -115,6 +118,7 @@ def test_protocols_without_error_numbers_cause_no_retry(pair: tuple[str, Refusin
     assert handler.runs == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "errno"),
     [

@@ -178,6 +178,7 @@ WAYS = [
 WORKS = [cancel, cancel_and_gather, gather, wait, await_each]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("serve", WAYS)
 @pytest.mark.parametrize("kind", [StopOnly, Pair, Lifespan])
 def test_the_last_hook_sees_no_task_of_the_server(kind, serve):
@@ -189,6 +190,7 @@ def test_the_last_hook_sees_no_task_of_the_server(kind, serve):
     assert events == [set(), kind.__name__]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("serve", WAYS)
 @pytest.mark.parametrize("work", WORKS)
 @pytest.mark.parametrize("kind", [Pair, Lifespan])
@@ -198,6 +200,7 @@ def test_all_owners_stop_when_one_ends_the_other_tasks(kind, work, serve, caplog
     assert (sorted(events), caplog.text) == (sorted(["Lifespan", "Pair", kind.__name__]), "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work", [cancel_and_gather, gather])
 def test_the_owners_stop_in_any_order_of_their_kinds(work, caplog):
     for kinds in itertools.permutations([StartOnly, StopOnly, Pair, Lifespan]):
@@ -355,6 +358,7 @@ server.run(started=lambda: signal.raise_signal(signal.SIGTERM))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
 def test_the_stop_hook_of_each_process_may_cancel_its_other_tasks():
     run = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, timeout=PATIENT_S)

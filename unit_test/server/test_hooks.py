@@ -209,6 +209,7 @@ def test_handlers_that_are_cancelled_clean_up_before_the_stop_hooks(monkeypatch)
     assert events[2:] == ["cleans up", "plain closes"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("when", ["plain hook", "async hook", "serving"])
 @pytest.mark.parametrize("how", ["run", "run_async"])

@@ -104,6 +104,7 @@ class AsyncPair(Service):
         await self._stack.aclose()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_own_loop", [False, True])
 @pytest.mark.parametrize("kind", [Yields, Awaits, Returns, Decorated, PlainPair, AsyncPair])
 def test_start_and_stop_share_their_task_and_context(kind, on_own_loop, caplog):

@@ -76,6 +76,7 @@ def test_calls_that_hang_at_a_dead_shard_cost_the_quick_ones_nothing():
     assert share_served(calls, 30) > 0.27
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout_s", [2.5, 60])
 @pytest.mark.parametrize("calm_s", [0, 40])
 def test_an_overloaded_method_keeps_its_throughput_and_a_short_queue(timeout_s, calm_s):

@@ -200,6 +200,7 @@ class Long:
         return "x" * 60_000
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("inline", [False, True])
 def test_a_peer_that_reads_late_finds_an_answer_to_every_call(inline: bool) -> None:

@@ -86,6 +86,7 @@ def clumsy(request: pytest.FixtureRequest) -> Iterator[tuple[RpcServer, Clumsy]]
         yield server, handler
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "code", "text"),
     [

@@ -43,6 +43,7 @@ def fresh_pages(monkeypatch):
     monkeypatch.setattr(page_maker, "AGE_MAX_S", 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 @pytest.mark.parametrize(
     ("kind", "inline"), [(Work, False), (Work, True), (Controlled, True), (Awaited, False)]

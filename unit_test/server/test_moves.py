@@ -126,6 +126,7 @@ WAYS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_a_call_that_waits_goes_to_the_process_that_becomes_idle(processes, way):
     processes.occupy(1, 2)
@@ -140,6 +141,7 @@ def test_a_call_that_waits_goes_to_the_process_that_becomes_idle(processes, way)
     assert processes.works[1 - other].ran == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["tls", "unix"])
 def test_many_calls_pass_a_busy_process_without_a_retry(kind, tmp_path):
     issuer = trustme.CA()

@@ -88,6 +88,7 @@ def schema_in(document, body):
     return body["content"]["application/json"]["schema"] | {"components": document["components"]}
 
 
+@pytest.mark.slow
 def test_the_schemas_accept_what_is_sent():
     document = document_of(echo_service({key: hint for key, (hint, _) in TYPES.items()})())
     rng = random.Random(28)
@@ -103,6 +104,7 @@ def test_the_schemas_accept_what_is_sent():
                 jsonschema.validate({"value": [[[0.5]]]}, request)
 
 
+@pytest.mark.slow
 def test_it_has_no_form_that_the_generators_of_clients_misread():
     hints = {key: hint for key, (hint, _) in TYPES.items()} | {"bare": list, "other": OtherLine}
     schemas = document_of(echo_service(hints)())["components"]["schemas"]
@@ -117,6 +119,7 @@ def test_it_has_no_form_that_the_generators_of_clients_misread():
     assert "version" not in schemas["pydantic.Card"]["properties"]
 
 
+@pytest.mark.slow
 def test_it_has_docstrings_fields_and_exceptions():
     document = document_of(Orders(), Plain(), monitor_pages=False)
     paths = {path.rpartition("/")[2]: each["post"] for path, each in document["paths"].items()}

@@ -36,6 +36,7 @@ def errnos_of(calls):
 # -- every edition --------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", [1.5, 3])
 @pytest.mark.parametrize("method", QUEUED)
 def test_the_workers_spend_their_time_on_calls_that_succeed(start, caplog, method, load):
@@ -51,6 +52,7 @@ def test_the_workers_spend_their_time_on_calls_that_succeed(start, caplog, metho
     assert f"overload: calls are dropped method=Shop.{method}" in caplog.text
 
 
+@pytest.mark.slow
 @in_editions
 @pytest.mark.parametrize("holder", ["threads", "other"])
 def test_the_workers_that_long_calls_leave_over_keep_their_throughput(start, edition, holder):
@@ -62,6 +64,7 @@ def test_the_workers_that_long_calls_leave_over_keep_their_throughput(start, edi
     assert successes_per_s(calls, 22, 48) > 0.9 * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["threads", "pool"])
 def test_the_longest_time_that_the_server_allows_counts_as_the_time_out(start, method):
     site = start("0.4", places=8, call_timeout_max_s=5)
@@ -71,6 +74,7 @@ def test_the_longest_time_that_the_server_allows_counts_as_the_time_out(start, m
     assert site.server.statistics().refused > 150
 
 
+@pytest.mark.slow
 @in_editions
 def test_the_calls_of_a_grpc_client_are_treated_alike(start, edition):
     site = start(edition)
@@ -79,6 +83,7 @@ def test_the_calls_of_a_grpc_client_are_treated_alike(start, edition):
     assert successes_per_s(calls, 12, 30) > 0.9 * 4
 
 
+@pytest.mark.slow
 @in_editions
 def test_calls_that_take_either_1_ms_or_2_s_keep_their_throughput(start, edition):
     site = start(edition)
@@ -89,6 +94,7 @@ def test_calls_that_take_either_1_ms_or_2_s_keep_their_throughput(start, edition
     assert successes_per_s(long_calls, 15, 50) > 0.9 * 2
 
 
+@pytest.mark.slow
 @in_editions
 @pytest.mark.parametrize("method", QUEUED)
 def test_one_way_calls_are_never_skipped(start, edition, method):
@@ -104,6 +110,7 @@ def test_one_way_calls_are_never_skipped(start, edition, method):
     assert [each for each in site.shop.ran if each < 0] == list(range(-1, -11, -1))
 
 
+@pytest.mark.slow
 @in_editions
 @pytest.mark.parametrize("method", KINDS)
 def test_a_burst_that_can_finish_in_time_loses_nothing(start, edition, method):
@@ -114,6 +121,7 @@ def test_a_burst_that_can_finish_in_time_loses_nothing(start, edition, method):
     assert not failures(calls + later)
 
 
+@pytest.mark.slow
 @in_editions
 @pytest.mark.parametrize("slow_calls", [4, 16])
 def test_a_burst_loses_nothing_to_the_estimate_from_its_slow_beginning(start, edition, slow_calls):
@@ -124,6 +132,7 @@ def test_a_burst_loses_nothing_to_the_estimate_from_its_slow_beginning(start, ed
     assert not failures(calls + quick)
 
 
+@pytest.mark.slow
 @in_editions
 def test_a_call_with_little_time_runs_if_a_worker_would_idle(start, edition):
     site = start(edition)
@@ -135,6 +144,7 @@ def test_a_call_with_little_time_runs_if_a_worker_would_idle(start, edition):
     assert not failures(hurried)
 
 
+@pytest.mark.slow
 @in_editions
 def test_the_calls_that_waited_through_a_hang_run_afterwards(start, edition):
     site = start(edition)
@@ -146,6 +156,7 @@ def test_the_calls_that_waited_through_a_hang_run_afterwards(start, edition):
     assert not failures(before + during)
 
 
+@pytest.mark.slow
 @in_editions
 @pytest.mark.parametrize("method", KINDS)
 def test_service_returns_after_a_slow_minute(start, edition, method):
@@ -158,6 +169,7 @@ def test_service_returns_after_a_slow_minute(start, edition, method):
     assert not failures([each for each in calls if each.began_s > 73])
 
 
+@pytest.mark.slow
 @in_editions
 @pytest.mark.parametrize("method", KINDS)
 def test_the_short_deadlines_of_one_caller_cost_no_other_caller_a_call(start, edition, method):
@@ -190,6 +202,7 @@ def test_a_queued_call_that_ends_frees_its_place_at_once(world, start, method, l
     assert not failures(admitted)
 
 
+@pytest.mark.slow
 def test_a_stopping_server_returns_the_calls_that_it_skips(world, start):
     site = start()
     calls = site.offer("threads", 12, (0, 15), 1)
@@ -200,6 +213,7 @@ def test_a_stopping_server_returns_the_calls_that_it_skips(world, start):
     assert [each for each in returned if each.took_s > 2]
 
 
+@pytest.mark.slow
 @in_editions
 def test_one_slow_run_costs_only_its_own_call(start, edition):
     def call_again():
@@ -219,6 +233,7 @@ def test_one_slow_run_costs_only_its_own_call(start, edition):
 # -- edition 0.4 ----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["threads", "batches", "pool"])
 def test_the_excess_is_refused_early_and_never_runs(start, caplog, method):
     site = start("0.4", places=8)
@@ -236,6 +251,7 @@ def test_the_excess_is_refused_early_and_never_runs(start, caplog, method):
     assert 1 < caplog.text.count(f"overload: calls are dropped method=Shop.{method}") < 5
 
 
+@pytest.mark.slow
 def test_service_is_back_soon_after_a_peak(start):
     site = start("0.4", places=16)
     peak = site.offer("threads", 48, (0, 7), site.varied(1))
@@ -265,6 +281,7 @@ def test_callers_that_wait_for_their_replies_get_no_refusals_long_after_one_miss
     assert not failures([each for each in done if each.began_s > 20])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("edition", "takes_turns"), [("0.3", False), ("0.4", True)])
 def test_a_slow_method_starves_no_other(start, edition, takes_turns):
     site = start(edition)
@@ -274,6 +291,7 @@ def test_a_slow_method_starves_no_other(start, edition, takes_turns):
     assert (max(each.took_s for each in quick) < 1) == takes_turns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("edition", "takes_turns"), [("0.3", False), ("0.4", True)])
 @pytest.mark.parametrize("method", ["threads", "batches"])
 def test_a_greedy_client_starves_no_other(start, edition, takes_turns, method):
@@ -286,6 +304,7 @@ def test_a_greedy_client_starves_no_other(start, edition, takes_turns, method):
     assert (not failures(modest) and max(each.took_s for each in modest) < 3.1) == takes_turns
 
 
+@pytest.mark.slow
 def test_async_calls_that_are_slow_by_nature_are_not_refused(start):
     site = start("0.4")
     calls = site.offer("unlimited", 10, (0, 15), lambda: site.rng.uniform(0.5, 4.9))
@@ -294,6 +313,7 @@ def test_async_calls_that_are_slow_by_nature_are_not_refused(start):
     assert not failures(calls + calls_of_a_peak)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edition", "rule", "is_limited"),
     [("0.4", "", True), ("0.4", "Shop.pool=0", False), ("0.3", "", False)],
@@ -316,6 +336,7 @@ def test_the_limit_of_an_async_method_is_shown_and_can_be_turned_off(
     assert (failures(quick), site.limit_of("pool")) == ([], None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_overloaded", "is_contended", "cpu_s", "pause_s"),
     [

@@ -107,6 +107,7 @@ def test_own_calls_and_the_calls_of_clients_share_batches(world, kind, method):
     assert service.batches == [[1], [2, 3, 4], [5]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("wait_s", [0.0, 0.5])
 def test_all_workers_may_wait_for_batches(world, kind, workers, wait_s):
@@ -293,6 +294,7 @@ class Front:
         return await self._models[item % len(self._models)].awaiting(item)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_served", [True, False])
 def test_each_object_has_its_own_batches_whether_or_not_it_is_served(world, kind, is_served):
     even, odd = models = [model(kind, size_max=2, wait_s=50) for _ in range(2)]
@@ -308,6 +310,7 @@ def test_an_async_method_that_is_not_served_takes_turns_on_the_loops_of_its_call
     assert service.batches == [[1], [2], [3]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["run", "own"])
 def test_the_batches_of_two_servers_take_turns(world, kind, method):
     service = model(kind, size_max=1)
@@ -411,6 +414,7 @@ def relay(kind):
     return type("Relay", (), methods | {"batches": []})()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 32])
 @pytest.mark.parametrize("path", ["a", "aa", "ba", "bca", "bab"])
 def test_a_batch_may_lead_back_to_its_own_method(kind, workers, path):

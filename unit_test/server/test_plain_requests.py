@@ -58,6 +58,7 @@ CALLS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline", [False, True])
 def test_replies_and_counters_are_those_of_the_general_way(serve, inline):
     results = []
@@ -125,6 +126,7 @@ def test_a_method_that_was_called_can_be_removed(serving):
     assert unknown.value.code is StatusCode.UNIMPLEMENTED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline", [False, True])
 def test_long_and_short_messages_share_a_connection(serve, inline):
     echo = serve(inline=inline).client(timeout_s=30).stub(ECHO).Echo

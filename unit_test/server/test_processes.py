@@ -158,6 +158,7 @@ def test_a_burst_of_connections_is_shared_evenly(tmp_path, monkeypatch):
     assert (tmp_path / "s").exists()  # the parent removes it
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idempotent", [True, False])
 def test_a_killed_child_loses_only_its_calls_that_cannot_be_repeated(start, tmp_path, idempotent):
     parent = start().ready()
@@ -183,6 +184,7 @@ def test_a_killed_child_loses_only_its_calls_that_cannot_be_repeated(start, tmp_
     assert f"pid={victim} has ended with signal 9" in parent.log.read_text()
 
 
+@pytest.mark.slow
 def test_a_frozen_child_reads_a_first_request_before_it_closes_an_old_connection(start):
     parent = start(connection_age_max_s=0.3).ready()
     child = psutil.Process(parent.pids()[0])
@@ -200,6 +202,7 @@ def test_a_frozen_child_reads_a_first_request_before_it_closes_an_old_connection
         assert peer.sock.recv(100).startswith(b"HTTP/1.1 ")
 
 
+@pytest.mark.slow
 def test_connections_that_wait_at_the_common_port_outlive_all_children(start):
     parent = start().ready()
     pids = parent.pids()
@@ -218,12 +221,14 @@ def test_connections_that_wait_at_the_common_port_outlive_all_children(start):
         assert future.result() not in pids
 
 
+@pytest.mark.slow
 def test_children_that_freeze_as_soon_as_they_listen_are_counted(start, monkeypatch):
     monkeypatch.setenv("FREEZE_WHEN_READY", "1")
     parent = start().ready()
     assert parent.ask("server.statistics().connections_per_loop") == [0] * 4
 
 
+@pytest.mark.slow
 def test_centers_see_each_child_as_a_server(start, tmp_path):
     (tmp_path / "centers").mkdir()
     with CenterCluster(tmp_path / "centers", 1) as centers:
@@ -236,6 +241,7 @@ def test_centers_see_each_child_as_a_server(start, tmp_path):
         centers.await_servers()
 
 
+@pytest.mark.slow
 def test_changes_reach_the_children_and_their_replacements(start):
     parent = start().ready()
     parent.ask("server.announce(weight=3), server.remove_service('Other')")
@@ -249,6 +255,7 @@ def test_changes_reach_the_children_and_their_replacements(start):
         assert unknown.value.code is StatusCode.UNIMPLEMENTED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "group"),
     [(signal.SIGTERM, False), (signal.SIGINT, True), (signal.SIGKILL, False)],
@@ -269,6 +276,7 @@ def test_children_drain_together_when_the_parent_ends(start, tmp_path, number, g
     assert "Traceback" not in parent.log.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fork_server", [True, False])
 def test_a_second_signal_ends_running_and_frozen_children(start, tmp_path, fork_server):
     parent = start(drain_s=600).ready()
@@ -285,6 +293,7 @@ def test_a_second_signal_ends_running_and_frozen_children(start, tmp_path, fork_
     wait_until(parent.all_ended)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_a_handler_stops_the_whole_server_and_its_paths_are_removed(start, tmp_path, processes):
     parent = start(f"unix://{tmp_path}/s", processes=processes).ready()
@@ -297,6 +306,7 @@ def test_a_handler_stops_the_whole_server_and_its_paths_are_removed(start, tmp_p
     assert not list(tmp_path.glob("s*"))
 
 
+@pytest.mark.slow
 def test_a_handler_has_exit_functions_ordinary_children_and_its_own_drain(start, tmp_path):
     parent = start(drain_s=600).ready()
     assert call(parent.address, "Process.fork_and_terminate") == -signal.SIGTERM
@@ -309,6 +319,7 @@ def test_a_handler_has_exit_functions_ordinary_children_and_its_own_drain(start,
     assert (tmp_path / "closed").exists()
 
 
+@pytest.mark.slow
 def test_a_server_that_cannot_replace_children_stops_with_an_error(start):
     parent = start().ready()
     [fork_server] = psutil.Process(parent.pid).children()
@@ -319,6 +330,7 @@ def test_a_server_that_cannot_replace_children_stops_with_an_error(start):
     wait_until(parent.all_ended)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("port", "settings", "words"),
     [

@@ -37,6 +37,7 @@ def test_every_probe_follows_set_ready(rpc_serve, capsys):
         watch.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize(

@@ -165,6 +165,7 @@ def test_the_setting_needs_a_registry(tmp_path):
         RpcServer(config=path)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_children_that_are_replaced_during_an_outage_are_ready(center, start, probes, method):  # noqa: F811

@@ -108,6 +108,7 @@ def test_a_coroutine_is_recalled(node):
     assert second.work.ran == [7]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["alone", "no retries", "dead", "stopping", "grpc"])
 def test_calls_stay_if_their_client_cannot_run_them_elsewhere(world, node, reason):
     first, second = node().block(), node()

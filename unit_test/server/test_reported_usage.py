@@ -113,6 +113,7 @@ def test_a_refusal_is_a_fault_at_a_limit_but_not_at_a_stop(start):
     assert usage.errors > usage.faults == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 @pytest.mark.parametrize("method", ["hold", "hold_async"])
 def test_a_call_that_times_out_is_a_fault(start, wire, method):

@@ -102,6 +102,7 @@ def test_a_renamed_token_loses_its_old_identity(world, serve, write):
     assert client.call("Fast.who") == "guest"
 
 
+@pytest.mark.slow
 @WIRES
 @pytest.mark.parametrize("verb", ["call", "oneway"])
 def test_a_rotation_without_pauses_loses_no_call(serve, write, wire, verb):

@@ -21,6 +21,7 @@ def test_wildcards_are_refused(pattern):
         RpcServer("127.0.0.1:0", allow=f"{pattern}=root, *=*")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("allow", [*(f"{e}=root, *=*" for e in NEAR), "admin.drop=root, Admin=*"])
 def test_a_near_miss_is_refused_at_the_start_and_later(allow):
     server = RpcServer("127.0.0.1:0", allow=allow)

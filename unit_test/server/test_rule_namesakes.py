@@ -39,6 +39,7 @@ def entries_after_adding(services, **settings):
     return entries
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 @pytest.mark.parametrize("names", [SERVICES[:2], SERVICES[1::-1]])
 @pytest.mark.parametrize("allow", ["Orders.list=*, admin.Orders=ops", "Orders=*", "Orders=*, *=a"])
@@ -57,6 +58,7 @@ def test_the_other_service_stays_closed_as_services_come_and_go(allow, names, wi
     assert "admin.Orders.list has the full name of another service" in caplog.text
 
 
+@pytest.mark.slow
 def test_random_rules_admit_nobody_whom_0_2_0_denied():
     def admitted_by(rules, *patterns):
         callers = next((rules[each] for each in patterns if each in rules), "")

@@ -69,6 +69,7 @@ def observe(world, caplog, handler, wire, settings):
     return outcomes, handler.callbacks, logged, (counts.calls, counts.failed, counts.refused)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 @pytest.mark.parametrize(("handler", "wire"), [(InlineEcho, "prpc"), (AsyncEcho, "grpc")])
 @pytest.mark.parametrize(
@@ -167,6 +168,7 @@ def executor_chosen_by(step, kind, runner, engine, payload_bytes):
     return place
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["inline", "fast", "slow", "async"])
 @pytest.mark.parametrize("runner", ["pool thread", "worker", "worker that takes no jobs"])
 @pytest.mark.parametrize(  # gRPC allows no shortcuts for longer messages

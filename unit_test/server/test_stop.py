@@ -407,6 +407,7 @@ print("stopped", flush=True)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("signals", [1, 2])
 def test_sigterm_drains_and_a_second_one_hurries(signals: int) -> None:

@@ -72,6 +72,7 @@ def wait_for_connection(world, served):
     world.advance(0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_trip_s", [0.3, 1.2])
 @pytest.mark.parametrize(
     ("wire", "tls"),

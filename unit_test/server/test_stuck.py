@@ -108,6 +108,7 @@ def place(function):
     return f"{function if gil.is_enabled() else function.partition('.')[2]} (server/test_stuck.py:"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "arguments", "stack"),
     [

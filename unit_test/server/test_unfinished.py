@@ -63,6 +63,7 @@ def counts_of(server):
     return counts.in_flight, counts.unfinished
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["plain", "batched", "awaited"])
 @pytest.mark.parametrize("closes", [False, True])
 def test_a_stop_runs_every_one_way_call(world, jobs, caplog, method, closes):

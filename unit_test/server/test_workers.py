@@ -235,6 +235,7 @@ def test_the_calls_of_a_lone_caller_stay_on_one_thread(start, threads):
     assert names == {"libevrpc-work-0"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_takeover")
 def test_the_calls_of_a_lone_caller_stay_on_one_thread_with_long_replies(start, monkeypatch):
     """Such a reply is sent at once, so the next call comes before the transport is uncorked."""
@@ -443,6 +444,7 @@ def test_replies_that_a_worker_cannot_send_end_their_connection(start, monkeypat
     assert service.raw.closed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", range(24))
 def test_the_only_worker_and_its_loop_outlive_a_lack_of_memory(start, monkeypatch, failing):
     """A `with` statement needs memory, so each locked step of the worker pool fails in one run."""
@@ -474,6 +476,7 @@ def test_the_only_worker_and_its_loop_outlive_a_lack_of_memory(start, monkeypatc
     wait_until(lambda: busy_s() == busy_s())
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("taken_over", [False, True])
 def test_a_forked_child_ends_with_its_handler_and_runs_no_other_call(start, taken_over):
@@ -530,6 +533,7 @@ def test_a_handler_with_the_loop_counts_as_busy_time_and_an_idle_loop_does_not(s
     wait_until(lambda: busy_s() == busy_s())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("threads", "workers"), [(1, 1), (3, 1), (3, 2), (2, 16)])
 @pytest.mark.parametrize("takeover_s", [0.00005, 0.001])
 def test_each_call_of_a_mix_runs_once_on_its_kind_of_thread(
@@ -562,6 +566,7 @@ def test_each_call_of_a_mix_runs_once_on_its_kind_of_thread(
     assert counts.worker_threads <= workers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_a_stop_among_handovers_answers_each_call_that_has_run(start, caplog, seed):
     service, rng, futures = start(2, workers=3), random.Random(seed), []

@@ -18,6 +18,7 @@ def faults(text: str) -> list[str]:
     return [each.removeprefix("docs/howto/calls.md:") for each in found]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [

@@ -10,7 +10,7 @@ from libevrpc.protocols.grpc import server as grpc_server
 from libevrpc.protocols.http2.hpack import HeaderDecoder
 from libevrpc.protocols.http2.sending import Http2Sender
 
-pytestmark = pytest.mark.untraced
+pytestmark = [pytest.mark.untraced, pytest.mark.slow]
 
 
 def run(monkeypatch, capsys, rounds):

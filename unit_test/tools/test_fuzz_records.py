@@ -10,6 +10,7 @@ from center.core import map_state
 from libevrpc.errors import ProtocolError
 
 
+@pytest.mark.slow
 def test_a_short_run_finds_no_fault() -> None:
     assert fuzz(Random(0), 2000) > 100
 

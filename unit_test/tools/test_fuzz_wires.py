@@ -27,6 +27,7 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 SEED = "7"
 
 
+@pytest.mark.slow
 def test_a_short_run_finds_no_fault() -> None:
     words = [str(ROOT / "tools" / "fuzz" / "wires.py"), "--seconds", "2", "--seed", SEED]
     done = subprocess.run(

@@ -49,6 +49,7 @@ def test_embedded_bytes_are_those_of_protoc(tmp_path: Path) -> None:
     assert [ast.literal_eval(each.args[0]) for each in calls] == [descriptor.SerializeToString()]
 
 
+@pytest.mark.slow
 def test_check_passes_on_what_is_here_and_changes_nothing() -> None:
     done = subprocess.run(
         [sys.executable, TOOL, "--check"], capture_output=True, text=True, check=False

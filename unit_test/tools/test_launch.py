@@ -74,6 +74,7 @@ def test_a_process_dies_with_the_one_that_started_it(tmp_path: Path) -> None:
     wait_until(lambda: not orphan.is_running() or orphan.status() == psutil.STATUS_ZOMBIE)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("program", ["caller", "witness"])
 def test_an_observer_ends_when_any_of_its_threads_gets_sigterm(tmp_path, program):
@@ -97,6 +98,7 @@ def test_an_observer_ends_when_any_of_its_threads_gets_sigterm(tmp_path, program
         observer.kill()
 
 
+@pytest.mark.slow
 def test_what_is_not_installed_is_left_out_or_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     services.require("")
     monkeypatch.delenv(services.REQUIRED, raising=False)

@@ -34,6 +34,7 @@ def test_a_wrong_name_in_c_is_reported(tmp_path, monkeypatch, capsys, statement,
     assert printed.startswith("server.c:2: ") == bool(fault)
 
 
+@pytest.mark.slow
 def test_a_rename_in_python_is_reported_although_another_class_has_the_name(monkeypatch, capsys):
     assert native_names.main() == 0
     monkeypatch.delattr(Reply, "attachment")

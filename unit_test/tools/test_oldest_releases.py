@@ -23,6 +23,7 @@ dev =
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("python", "second"), [("3.11", "25"), ("3.13", "26.2")])
 def test_the_lowest_allowed_release_of_each_requirement(python: str, second: str) -> None:
     found = [*oldest_releases.oldest(SETUP, python)]

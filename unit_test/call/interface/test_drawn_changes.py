@@ -98,6 +98,7 @@ def outcomes_of(seed: int) -> list[str]:
     return outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 def test_a_change_that_passes_carries_all_values() -> None:
     counts = Counter(each for seed in range(80) for each in outcomes_of(seed))

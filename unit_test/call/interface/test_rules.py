@@ -171,6 +171,7 @@ TYPES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("letters", "hint", "classes"), TYPES)
 def test_a_type_in_requests_and_in_results(letters: str, hint: str, classes: str) -> None:
     findings = findings_of(f"""{classes}

@@ -66,6 +66,7 @@ def test_a_table_without_servers_is_empty_and_the_first_server_owns_all() -> Non
     assert Counter(owners_of(table)) == {"10.0.0.0:1": slots_for(1)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 10, 100, 1000])
 def test_one_server_more_moves_no_more_than_its_share(count: int) -> None:
     before = assign(None, weights_of(count))
@@ -153,6 +154,7 @@ def histories(draw: st.DrawFn) -> list[dict[str, float]]:
     return draw(st.lists(chosen, min_size=1, max_size=5))
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(histories(), st.integers())
 def test_any_history_is_total_frugal_and_the_same_on_every_center(

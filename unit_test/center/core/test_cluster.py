@@ -56,6 +56,7 @@ def test_of_two_centers_both_are_needed() -> None:
     assert pump.leaders() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [1, 2, 3])
 def test_leader_after_leader_may_be_killed_while_a_quorum_lives(kills: int) -> None:
     pump = started(7)
@@ -141,6 +142,7 @@ def test_a_cut_follower_changes_no_leader_when_it_comes_back() -> None:
     assert len([role for role in pump.hosts[leader].roles if role.state is State.LEADING]) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_no_map_is_older_than_a_second_from_the_moment_of_the_cut_on(seed: int) -> None:
     pump = started(3, seed=seed)
@@ -201,6 +203,7 @@ def test_a_lost_confirmation_and_lost_promises_cost_a_heartbeat_each() -> None:
     assert len(lost) == 6
 
 
+@pytest.mark.slow
 def test_under_heavy_loss_a_leader_is_found_and_kept_after_it() -> None:
     for seed in range(5):
         pump = Pump(5, seed=seed)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from center.core.events import Action, LinkDown, LinkUp, ListAnswer, Log, Message
 from center.core.messages import Announcement, Inquiry, Introduction, State
 from unit_test.center.core.bench import Bench, introduction, sent
@@ -20,6 +22,7 @@ def waits(pump: Pump, center: int) -> list[str]:
     return [line for line in pump.hosts[center].logs if "state is" in line]
 
 
+@pytest.mark.slow
 def test_an_empty_center_logs_the_missing_centers_now_and_then() -> None:
     pump = Pump(3)
     pump.voters = replace(pump.voters, peer_addresses=((3, "127.0.0.1:8798"),))

@@ -92,6 +92,7 @@ def test_a_short_disk_failure_changes_no_leader() -> None:
     assert (pump.leader(), pump.map_of(1).epoch) == (leader, epoch)
 
 
+@pytest.mark.slow
 def test_without_a_writing_disk_no_center_leads_and_the_old_map_is_served() -> None:
     pump = started()
     stamp = pump.node(1).snapshot(pump.now_s).stamp
@@ -106,6 +107,7 @@ def test_without_a_writing_disk_no_center_leads_and_the_old_map_is_served() -> N
     pump.settle()
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 def test_two_full_disks_of_three_are_named_everywhere_in_a_few_lines() -> None:
     pump = started()

@@ -63,6 +63,7 @@ def shared_assignments(monkeypatch):
     monkeypatch.setattr("unit_test.center.core.full_planner.assign", assign_once)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("shared_assignments")
 @pytest.mark.parametrize("seed", [*range(20), 34])
 def test_random_histories_give_the_maps_of_the_full_planner(seed, monkeypatch):
@@ -118,6 +119,7 @@ def moved(before, after):
     return sum(map(str.__ne__, before, after))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_tables_stay_whole_across_sizes_steps_and_unpublished_plans(seed, monkeypatch):
     monkeypatch.setattr(tables, "MEMBERS_OF_USUAL_SLOTS", 2)
@@ -143,6 +145,7 @@ def test_tables_stay_whole_across_sizes_steps_and_unpublished_plans(seed, monkey
             assert sorted(each.address for each in part.servers) == sorted(offering)
 
 
+@pytest.mark.slow
 def test_a_large_table_moves_only_the_slots_of_who_comes_or_goes():
     fleet, rng = Fleet(1000), Random(1)
     for number in rng.sample(range(2000), 30):
@@ -154,6 +157,7 @@ def test_a_large_table_moves_only_the_slots_of_who_comes_or_goes():
         assert len(patch.encode()) < 400
 
 
+@pytest.mark.slow
 def test_a_large_table_reaches_the_shares_of_the_full_assignment_within_its_budget():
     fleet = Fleet(300)
     weights = {f"s{n}:80": (0.5, 1.0, 1.5)[n % 3] for n in range(300)}
@@ -167,6 +171,7 @@ def test_a_large_table_reaches_the_shares_of_the_full_assignment_within_its_budg
     assert all(patch.is_empty for patch in fleet.round())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("restarts", "absent_max"), [(False, 0), (True, 1), (True, 0)])
 def test_a_drained_server_of_a_large_table_gets_its_slots_back(restarts, absent_max, monkeypatch):
     monkeypatch.setattr(seats, "ABSENT_MAX", absent_max)
@@ -211,6 +216,7 @@ def calls_of(action):
     return len(calls)
 
 
+@pytest.mark.slow
 def test_neither_a_change_nor_a_step_of_a_round_grows_with_the_fleet():
     def calls_beside(count):
         fleet = Fleet(count, lambda number: ("all", "small" if number < 3 else f"x{number // 50}"))

@@ -50,6 +50,7 @@ def logged(pump: Pump) -> list[str]:
     return [text for host in pump.hosts.values() for text in host.logs if OLD in text]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_leader_that_is_asked_goes_on_above_what_clients_hold(count: int) -> None:
     pump, held = restored(count)

@@ -89,6 +89,7 @@ def nested(count: int) -> bytes:
     return bytes(msgpack.packb([1, 10, 2, 7, [[]] * count]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "junk",
     [

@@ -151,6 +151,7 @@ def test_a_large_fleet_has_time_to_move_after_a_center_is_killed(killed, monkeyp
         assert [each.state for each in cluster.map_of(2).servers] == [state] * 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("calm_s", "gap_s", "stays"),
     [(0, 1.0, True), (20, 2.0, True), (20, 1.0, False)],

@@ -34,6 +34,7 @@ def replacement_s(pump: Pump, old: int) -> float:
 # Pauses
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["all", "leader", "followers"])
 @pytest.mark.parametrize(("span_s", "elections"), [(0.39, 0), (1.0, 1), (2.0, 1)])
 def test_only_the_first_long_pause_causes_an_election(who, span_s, elections) -> None:
@@ -84,6 +85,7 @@ def test_the_rare_votes_of_a_center_that_receives_nothing_are_no_pauses() -> Non
     assert pump.run_until(lambda: not pump.leaders()) < 0.8
 
 
+@pytest.mark.slow
 def test_leaders_that_reach_no_center_raise_no_patience() -> None:
     pump = started()
     for _ in range(5):
@@ -202,6 +204,7 @@ def test_a_leader_with_a_hung_disk_stays_if_no_quorum_can_do_better(count, hung,
     assert "disk hangs" in pump.node(leader).trouble
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes_s", [(4,), (2, 2, 2), (4, 4, 4.5), (4, 4, 0.01), (0.01, 0.01, 2)])
 def test_slow_disks_elect_once_and_commit(writes_s: tuple[float, ...]) -> None:
     pump = Pump(len(writes_s))
@@ -260,6 +263,7 @@ def test_servers_get_time_to_find_a_center(event: str, kept_s: float, gone_s: fl
     assert not keeps_silent_server(pump, gone_s - kept_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("freezes", [False, True])
 def test_a_failover_gives_servers_time_only_if_a_follower_freezes(freezes: bool) -> None:
     pump = started(5)

@@ -84,6 +84,7 @@ def test_a_step_gives_way_to_changes_but_not_for_ever():
     assert steps == [0.0, 1.15]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step_work", [2, planning.STEP_WORK])
 def test_slots_move_and_come_to_rest_while_a_full_map_refuses_a_server(step_work, monkeypatch):
     leader = Leader()

@@ -110,6 +110,7 @@ def about(*weights):
 # -- faults ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 4, 10])
 @pytest.mark.parametrize("trouble", [{"failing": 1.0}, {"hangs": True}, {"failing": 1, "old": 1}])
 def test_a_failing_server_keeps_a_probe_and_gets_its_own_keys_back(count, trouble):
@@ -134,6 +135,7 @@ def test_faults_count_as_load(failing, weight):
     assert Service(a=Machine(failing=failing)).run(30) == about(weight, 1, 1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "service",
     [
@@ -257,6 +259,7 @@ def test_an_election_returns_no_key_to_a_failing_server():
     assert max(service.run(1)[0] for _ in range(20)) < 1.1 * before[0]
 
 
+@pytest.mark.slow
 def test_no_valid_report_stops_the_planner():
     service, rng = Service(), Random(1)
     for _ in range(3000):
@@ -332,6 +335,7 @@ def test_a_hundred_unequal_machines_come_to_rest_below_their_limits():
     assert service.moved == 0
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 def test_drifting_capacities_stay_balanced_with_little_moved():
     rng = Random(8)
@@ -379,6 +383,7 @@ def with_history(count):
     return service
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, 4, 10])
 @pytest.mark.parametrize("seconds", [3, 40])
 @pytest.mark.parametrize("steps", [["a"], ["ab"], ["a", "ab", "a"], ["a", "ab", "b"], ["a", "b"]])

@@ -25,6 +25,7 @@ from unit_test.center.scenarios.play import CALM_S, Play
 Staged = Callable[..., Play]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 5, 7])
 def test_ours_sizes(staged: Staged, count: int) -> None:
     """A cluster of any size goes on as long as more than half of its list lives, no longer."""
@@ -185,6 +186,7 @@ STEPS: tuple[tuple[type[Body], str], ...] = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "step"), STEPS, ids=[kind.__name__ for kind, _ in STEPS])
 def test_ours_killed_at_each_step(staged: Staged, kind: type[Body], step: str) -> None:
     """The first center to send this message is killed instead; two go on, and it restarts."""

@@ -15,6 +15,7 @@ from unit_test.center.scenarios.play import CALM_S, Play
 Staged = Callable[..., Play]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("elections", [1, 2, 3])
 def test_f01_elections_of_seven(staged: Staged, elections: int) -> None:
     play = staged(7, brief=True)

@@ -87,6 +87,7 @@ def test_a_torn_record_counts_as_none_until_the_next_write(writer: Writer) -> No
     assert (writer.disk.record, writer.disk.torn) == (NEW, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stopping", [False, True])
 @pytest.mark.parametrize("written", range(1, 8))
 def test_a_power_loss_leaves_the_acknowledged_or_the_pending_record(
@@ -147,6 +148,7 @@ def times_of(lines: list[str], text: str) -> list[float]:
     return [float(line.split()[0]) for line in lines if re.search(text, line)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("centers", [1, 3, 5])
 @pytest.mark.parametrize("elections", [0, 3])
 def test_clients_take_a_new_map_within_seconds_after_old_disks_were_restored(

@@ -41,6 +41,7 @@ def lines_of(scenario: Scenario) -> tuple[Outcome, list[str]]:
     return play(scenario, trace), trace.lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -104,6 +105,7 @@ def test_a_removed_center_is_ignored_until_it_is_in_the_list_again() -> None:
     assert sum("center 4 " in line and "starts with None" in line for line in between) == 1
 
 
+@pytest.mark.slow
 def test_a_center_refuses_its_old_data_folder_until_it_is_emptied() -> None:
     first, again = changed(5, (1, 2, 3), (1, 2, 3, 4, 5)).faults
     assert isinstance(again, ListChange)
@@ -160,6 +162,7 @@ def test_clients_learn_of_a_new_center_before_the_last_old_one_is_removed() -> N
     assert sum("operator     is done" in line for line in lines) == 3
 
 
+@pytest.mark.slow
 def test_a_scenario_with_a_changed_list_is_made_smaller() -> None:
     change = ListChange(1.0, (1, 2, 3, 4, 5), 0.05)
     mistake = OldList(2.5, 1.0, (1, 2), 0.05)

@@ -29,6 +29,7 @@ def run_apart(*lines: str) -> str:
     return subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT)
 
 
+@pytest.mark.slow
 def test_seeds_are_played_once_and_in_order_by_several_processes() -> None:
     printed = run_apart(
         "import center.sim.__main__ as program",
@@ -80,6 +81,7 @@ def violation_without_a_bug(seed: int) -> Violation | None:
     return play_seed(seed).violation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_a_planted_bug_is_found(mutation: Mutation) -> None:
     outcome = first_outcome(mutation.name, [mutation.seed])
@@ -88,11 +90,13 @@ def test_a_planted_bug_is_found(mutation: Mutation) -> None:
     assert violation_without_a_bug(mutation.seed) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["older epoch acknowledged", "clients take any map"])
 def test_a_planted_bug_is_not_found_by_every_seed(name: str) -> None:
     assert first_outcome(name, range(3)) is None
 
 
+@pytest.mark.slow
 def test_the_program_looks_for_planted_bugs(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +116,7 @@ def test_the_program_looks_for_planted_bugs(
     assert printed.endswith("1 mutations, 0 unseen by 1 seeds from 0\n")
 
 
+@pytest.mark.slow
 def test_an_installed_simulator_has_no_planted_bugs_and_explains_it(tmp_path: Path) -> None:
     for package in ("center", "libevrpc"):
         shutil.copytree(ROOT / package, tmp_path / package)
@@ -126,6 +131,7 @@ def test_an_installed_simulator_has_no_planted_bugs_and_explains_it(tmp_path: Pa
     assert "needs a source checkout" in done.stderr
 
 
+@pytest.mark.slow
 def test_the_program_plays_seeds_and_prints_the_outcome(capsys: pytest.CaptureFixture[str]) -> None:
     assert program.main(["--seeds", "2", "--jobs", "1"]) == 0
     assert "2 seeds from 0: 0 violations" in capsys.readouterr().out

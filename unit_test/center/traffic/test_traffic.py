@@ -64,6 +64,7 @@ def tally(played, from_s, to_s):
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "servers"),
     [(name, 4) for name in AT_USUAL_LOAD]
@@ -79,11 +80,13 @@ def test_the_defaults_are_no_worse_than_fixed_weights(name, servers):
         assert each.defaults.p99_s <= TOLERANCE * each.baseline.p99_s, each.setup
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fails", "slow"])
 def test_nor_are_they_with_a_hundred_servers(name):
     assert worse(name, 100, clients=[50]) == []
 
 
+@pytest.mark.slow
 def test_a_failing_server_keeps_the_calls_that_would_overload_the_other():
     scenario = replace(SCENARIOS["fails"], load=0.7, patience=10, duration_s=120)
     [result] = compare(scenario, 2, range(3), [1], [Routing.XDS])
@@ -98,6 +101,7 @@ def test_every_scenario_also_runs_at_high_load():
     assert titles == {each.title for each in SCENARIOS.values()}
 
 
+@pytest.mark.slow
 def test_with_one_of_two_servers_failing_at_most_42_percent_of_the_calls_fail():
     results = compare(SCENARIOS["fails-80"], 2, [0], edition="0.4")
     assert len(results) == 6
@@ -106,12 +110,14 @@ def test_with_one_of_two_servers_failing_at_most_42_percent_of_the_calls_fail():
         assert each.defaults.failed / each.defaults.calls <= 0.42, each.setup[1:]
 
 
+@pytest.mark.slow
 def test_a_client_does_not_leave_an_overloaded_server_for_one_that_fails():
     scenario = replace(SCENARIOS["fails-80"], duration_s=120)
     late = tally(play(scenario, 2, 1, Routing.PLAIN, "0.4")[1], 60, 120)
     assert late.failed <= 0.42 * late.calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", AT_HIGH_LOAD)
 def test_at_high_load_edition_0_4_fails_few_calls(name):
     seeds = range(20 if name == "long-calls-80" else 1)
@@ -156,6 +162,7 @@ def slow_starts_ignore_departures(monkeypatch):
     monkeypatch.setattr(Weights, "_shorten_starts", lambda *arguments: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "name", "servers", "routing"),
     [
@@ -171,6 +178,7 @@ def test_an_earlier_rule_fails_the_short_run(plant, name, servers, routing, monk
     assert worse(name, servers, clients=[1], routings=[routing])
 
 
+@pytest.mark.slow
 def test_weights_that_follow_the_load_chase_a_hot_key(monkeypatch):
     assert moved_keys(SCENARIOS["hot-key"]) == 0
     weights_follow_the_load(monkeypatch)
@@ -180,6 +188,7 @@ def test_weights_that_follow_the_load_chase_a_hot_key(monkeypatch):
 # -- what the manual promises ---------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "trouble",
     [Trouble(failing=1), Trouble(failing=1, status=StatusCode.UNAVAILABLE), Trouble(hangs=True)],
@@ -207,6 +216,7 @@ def test_beside_a_slow_server_the_keyed_p99_is_half_of_that_with_fixed_weights()
     assert tally(ours, 15, 30).p99_s < tally(fixed, 15, 30).p99_s / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "scenario",
     [
@@ -238,6 +248,7 @@ def serve(server, loop, calls):
     return [each.outcome for each in attempts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edition", "status"),
     [("0.3", StatusCode.DEADLINE_EXCEEDED), ("0.4", StatusCode.RESOURCE_EXHAUSTED)],
@@ -262,6 +273,7 @@ def test_callers_take_turns_in_edition_0_4(edition, end_s):
     assert serve(DefaultServer(machine, loop, edition), loop, calls)[-1] == (end_s, None)
 
 
+@pytest.mark.slow
 def test_queues_wait_as_long_as_the_pollaczek_khinchine_formula_predicts():
     scenario = Scenario("", load=0.5, workers=1, call_s=1, spread=0, patience=99, duration_s=40_000)
     calls, [machine] = calls_of(scenario, 1, 0), machines_of(scenario, 1, 0)
@@ -276,6 +288,7 @@ def test_queues_wait_as_long_as_the_pollaczek_khinchine_formula_predicts():
     assert server.report(loop.now_s).load == pytest.approx(0.5, rel=0.03)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("routing", Routing)
 @pytest.mark.parametrize("name", ["canary", "zones", "restart"])
 def test_the_simplest_baseline_has_the_same_outcomes(name, routing):
@@ -283,6 +296,7 @@ def test_the_simplest_baseline_has_the_same_outcomes(name, routing):
     assert play(*setup, baseline=True)[1] == play(*simplest_baseline(setup), baseline=True)[1]
 
 
+@pytest.mark.slow
 def test_the_command_gives_the_same_results_in_every_process(monkeypatch):
     words = "-m center.traffic --seeds 1 --scenarios recovers --servers 4 --clients 5 --json"
     words += " --edition 0.4"

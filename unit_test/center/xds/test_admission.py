@@ -84,6 +84,7 @@ def refusal(stream, message=b""):
     return str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_certificate_or_the_token_admits_and_others_learn_nothing(start):
     site = start()
     wanted = {SERVICE: {site.serve().address: 100}}
@@ -101,6 +102,7 @@ def test_a_certificate_or_the_token_admits_and_others_learn_nothing(start):
         plain.subscribe(SERVICE)
 
 
+@pytest.mark.slow
 def test_a_certificate_admits_to_nothing_else(start):
     site = start()
     site.serve()
@@ -116,6 +118,7 @@ def test_a_certificate_admits_to_nothing_else(start):
     assert caught.value.code is StatusCode.UNAUTHENTICATED
 
 
+@pytest.mark.slow
 def test_a_new_token_ends_the_streams_of_the_old_one_and_no_others(start, monkeypatch):
     monkeypatch.setenv("LIBEVRPC_SERVER_HANDSHAKE_TIMEOUT_S", "1")
     site = start()

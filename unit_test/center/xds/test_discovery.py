@@ -102,6 +102,7 @@ def test_a_client_gets_only_the_changes_of_its_own_service(center):
     assert second.version_info != first.version_info
 
 
+@pytest.mark.slow
 def test_a_change_reaches_more_streams_than_a_batch_has(center):
     streams = [center.open() for _ in range(2 * service.BATCH_STREAMS + 1)]
     for stream in streams:
@@ -335,6 +336,7 @@ def sizes(monkeypatch):
     return made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends_its_stream", [False, True])
 def test_clients_that_do_not_read_hold_a_limited_memory(
     center, monkeypatch, sizes, ends_its_stream
@@ -504,6 +506,7 @@ def test_a_wrong_request_ends_its_stream_with_the_reason(center, message, text):
         ask()
 
 
+@pytest.mark.slow
 def test_damaged_requests_cause_no_other_error(center, caplog):
     rng = random.Random(1)
     request = xds_pb2.DiscoveryRequest(

@@ -69,6 +69,7 @@ def test_a_removed_server_keeps_its_locality_with_a_port_that_refuses():
     assert marks[0].lb_endpoints[0].endpoint.address.socket_address.HasField("port_value")
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.floats(0, 65), st.sampled_from([0, 0, 0.001, 5, 100])), min_size=1))
 def test_every_server_has_a_weight_and_their_sum_fits(figures):
     found = localities([server(port, *each) for port, each in enumerate(figures, 1)])

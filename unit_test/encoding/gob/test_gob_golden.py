@@ -51,6 +51,7 @@ def test_it_is_read_byte_by_byte_as_well(group: Group) -> None:
     assert not reader.buffered_bytes
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(st.data())
 def test_it_is_read_however_it_is_cut(data: st.DataObject) -> None:
@@ -106,6 +107,7 @@ def print_calls() -> None:
         sys.stdout.write(f"{(header + writer.message(Args(1, 3))).hex()}\n")
 
 
+@pytest.mark.slow
 def test_calls_are_written_as_tinyrpc_writes_them() -> None:
     # In a process of its own: type ids grow with each type that a process has defined.
     program = f"from {__name__} import print_calls; print_calls()"

@@ -196,6 +196,7 @@ def test_a_message_with_interface_values_has_fewer() -> None:
         reader.next_value()
 
 
+@pytest.mark.slow
 def test_a_message_makes_only_so_many_values() -> None:
     fields = [(f"F{number}", BYTES) for number in range(500)]
     data = struct_of(66, *fields) + slice_of(OWN, 66)
@@ -291,6 +292,7 @@ def test_a_message_ends_behind_its_types_number() -> None:
     assert "a message of 1 bytes ends within its type's number" in refusal(b"\x01\xfe\x01\x02")
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 def test_a_long_value_is_read_while_it_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     looked: list[int] = []
@@ -360,6 +362,7 @@ def test_any_bytes_are_read_or_refused(data: bytes) -> None:
         pass
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.data())
 def test_broken_streams_of_go_are_read_or_refused(data: st.DataObject) -> None:

@@ -199,6 +199,7 @@ def ipv6(hosts_without_ipv6):
         pytest.skip("this machine has no IPv6")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ipv6")
 @pytest.mark.parametrize("aio", [False, True])
 @pytest.mark.parametrize("hosts", [["localhost"], ["localhost", "[::1]"], ["[::1]", "localhost"]])
@@ -265,6 +266,7 @@ def blocked(monkeypatch):
     return Blocked()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aio", [False, True])
 @pytest.mark.parametrize("grace", [None, 0, 0.01])
 def test_a_stop_leaves_a_cancelled_handler_to_its_pool(site, blocked, grace, aio):

@@ -55,6 +55,7 @@ def test_limits_of_a_channel():
         assert set(same(program, site.address).values()) == {b"abc", "RESOURCE_EXHAUSTED"}
 
 
+@pytest.mark.slow
 def test_limits_of_a_server():
     def program(library):
         seen = {}
@@ -112,6 +113,7 @@ def test_keepalive_keeps_a_client_that_answers():
     assert same(program) == (b"", False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("grace_ms", "handler_s", "expected"),
     [(None, 1.0, (b"", False)), (60_000, 1.0, (b"", False)), (200, WAIT_S, ("UNAVAILABLE", True))],

@@ -69,6 +69,7 @@ def test_time_outs_and_sizes():
     assert seen["request too long"] == seen["response too long"] == "RESOURCE_EXHAUSTED"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "throttling",
     [None, {"maxTokens": 10, "tokenRatio": 0.5}, {"maxTokens": 3, "tokenRatio": 1.25}],

@@ -131,6 +131,7 @@ async def async_events(channel, kind, script, first_step):
     return [*seen, pairs(await call.initial_metadata()), ending, call.done(), call.cancel()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aio", [False, True], ids=["plain", "async"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_what_a_server_sends(kind, aio):
@@ -142,6 +143,7 @@ def test_what_a_server_sends(kind, aio):
     assert codes == {"OK", "ABORTED", "NOT_FOUND", "UNKNOWN"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asks_first", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 def test_what_a_blocking_caller_sees(kind, asks_first):
@@ -153,6 +155,7 @@ def test_what_a_blocking_caller_sees(kind, asks_first):
         same(program, site.address)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_step", ["responses", "headers", "connection"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_what_a_coroutine_sees(kind, first_step):

@@ -99,6 +99,7 @@ def consume(peer: Path, registry: str) -> Consume:
     return run
 
 
+@pytest.mark.slow
 def test_our_server_is_called_by_the_cpp_consumer(consume: Consume, registry: str) -> None:
     user = "UserServiceRpc"
     with providing(Users(), Friends()), plain_client(registry) as plain:

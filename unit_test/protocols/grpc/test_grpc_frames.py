@@ -23,6 +23,7 @@ from unit_test.support.streams import BLOCK, KINDS, Kinds, message
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "more", "text"),
     [

@@ -60,6 +60,7 @@ def failure(call, *arguments, **named):
     return caught.value
 
 
+@pytest.mark.slow
 @both_kinds
 @pytest.mark.parametrize("compression", [None, grpc.Compression.Gzip, grpc.Compression.Deflate])
 def test_four_kinds(connect, kind, compression):
@@ -72,6 +73,7 @@ def test_four_kinds(connect, kind, compression):
     assert list(stub.Both(iter(values))) == values
 
 
+@pytest.mark.slow
 def test_long_messages_take_turns(connect):
     stub = connect(Kinds())
     futures = [stub.One.future(message(BLOCK * 20)) for _ in range(20)]
@@ -169,6 +171,7 @@ def test_deadline_and_cancel(connect, kind):
     assert service.ended.get(timeout=WAIT_S) is True
 
 
+@pytest.mark.slow
 def test_aio_with_a_thousand_streams(rpc_serve):
     served = rpc_serve(service := AsyncKinds())
 

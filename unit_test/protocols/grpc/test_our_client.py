@@ -70,6 +70,7 @@ def start(request, rpc_serve):
         yield theirs if request.param == "grpcio" else ours
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compress", ["none", "gzip"])
 def test_four_kinds(start, compress):
     # Without retries, a stream beyond the server's limit would fail its call.

@@ -127,6 +127,7 @@ _LINES = st.tuples(
 ).map(b"".join)
 
 
+@pytest.mark.slow
 @given(st.lists(_LINES.filter(lambda line: line != b"\r"), max_size=4))
 def test_headers_are_those_that_httptools_reports(lines: list[bytes]) -> None:
     reported: dict[str, list[str]] = {}

@@ -123,6 +123,7 @@ def test_the_first_event_has_its_own_write_and_the_others_leave_at_the_next_awai
     assert max(writes) <= stream.STEPS_PER_TURN  # Other tasks have had their turns.
 
 
+@pytest.mark.slow
 def test_a_burst_shares_its_writes_over_tls(version, writes, tmp_path):
     (issuer := trustme.CA()).configure_trust(trust := ssl.create_default_context())
     issuer.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "own")
@@ -184,6 +185,7 @@ def test_only_so_much_of_a_burst_waits(version, writes):
     assert max(writes) <= 4
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 def test_a_reader_that_stops_holds_the_handler_and_one_that_leaves_cancels_it(world, version):
     with serving(version) as (model, reader):

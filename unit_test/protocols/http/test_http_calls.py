@@ -87,6 +87,7 @@ def test_compressed_bodies_are_inflated_within_the_limit(
     assert http.ask(ECHO_PATH, b"no gzip", headers).status == 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "path", "headers", "data", "status", "errno"),
     [
@@ -290,6 +291,7 @@ def test_a_chunked_body_with_a_pause_for_100_continue(serve: Serve, peer: Peer) 
     assert json.loads(http.answer().body) == {"response": "chunks"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("head", "status"),
     [
@@ -456,6 +458,7 @@ def test_curl_calls_a_method(serve: Serve) -> None:
     assert run.stdout == b'{"response": "curl"}ok200'
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="not installed: curl")
 def test_curl_sends_a_large_body_after_its_question(serve: Serve, tmp_path: Path) -> None:
     serving = serve()

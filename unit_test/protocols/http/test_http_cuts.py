@@ -6,6 +6,7 @@ import math
 from itertools import pairwise
 from typing import Any
 
+import pytest
 from fuzz.offline import OfflineConnection
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -82,6 +83,7 @@ def happened(pieces: list[bytes], patience: int) -> list[Any]:
     return seen
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     st.lists(st.sampled_from(MESSAGES), max_size=6),

@@ -116,6 +116,7 @@ def test_a_reader_that_stops_holds_the_handler_and_one_that_leaves_cancels_it(wo
         wait_until(lambda: served.server.statistics().cancelled == 1)
 
 
+@pytest.mark.slow
 def test_a_slow_reader_gets_every_event():
     with (
         serving() as (service, served, _),

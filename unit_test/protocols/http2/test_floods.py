@@ -66,6 +66,7 @@ FLOODS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FLOODS)
 def test_a_flood_takes_little_memory(kind, memory_used):
     data, wire = FLOODS[kind](), Wire(server_engine(clock=float))
@@ -77,6 +78,7 @@ def test_a_flood_takes_little_memory(kind, memory_used):
     assert memory.peak_bytes < 4 * 2**20
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("kind", FLOODS)
 def test_a_flood_gets_a_goaway_while_other_connections_are_served(rpc_serve, monkeypatch, kind):
@@ -111,6 +113,7 @@ def test_a_ping_and_window_updates_for_each_call_are_no_flood():
         wire.step(wire.engine.respond, request, b"")
 
 
+@pytest.mark.slow
 def test_a_client_may_cancel_all_its_calls_at_once():
     wire, numbers = Wire(server_engine(3000, float)), range(1, 6000, 2)
     assert len(wire.feed(*map(renumbered(request_frames(1)), numbers)).of(Request)) == 3000

@@ -57,6 +57,7 @@ def peer(served):
         yield peer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "method", "path", "headers", "body"),
     [
@@ -209,6 +210,7 @@ def test_without_the_protocol_http_there_are_no_pages(rpc_serve):
         assert peer.answer()[0] == 415
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("curl"), reason="not installed: curl")
 @pytest.mark.parametrize(
     ("wires", "service", "version"),

@@ -332,6 +332,7 @@ def test_an_upload_that_stalls_keeps_little_room():
     assert {*opened(wire.feed(*(upload(number, 2**26) for number in numbers)))} == {0, *numbers}
 
 
+@pytest.mark.slow
 def test_long_messages_that_fill_the_room_all_arrive_beside_a_stalled_one():
     size, numbers = 2**22, range(3, 43, 2)
     wire = Wire(server_engine(limits=MessageLimits(size))).feed(upload(1, size))

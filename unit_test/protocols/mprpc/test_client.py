@@ -47,6 +47,7 @@ def reply_of(text: str) -> bytes:
     return encoded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 3584, 3 * 1024 * 1024])
 def test_calls_of_a_real_server(address: str, wire: str, size: int) -> None:
     with RpcClient(address, wire=wire) as client:
@@ -55,6 +56,7 @@ def test_calls_of_a_real_server(address: str, wire: str, size: int) -> None:
         assert echo.future(request("x" * size)).result(WAIT_S).response == "x" * size
 
 
+@pytest.mark.slow
 def test_many_calls_at_once(address: str, wire: str) -> None:
     with RpcClient(address, wire=wire) as client:
         echo = client.stub(ECHO).Echo
@@ -78,6 +80,7 @@ def test_many_calls_at_once(address: str, wire: str) -> None:
         assert not failed
 
 
+@pytest.mark.slow
 def test_a_finished_call_frees_its_place(address: str, wire: str) -> None:
     with RpcClient(address, wire=wire, calls_per_connection_max=1) as client:
         echo = client.stub(ECHO).Echo
@@ -208,6 +211,7 @@ def test_only_idempotent_calls_are_repeated_after_a_reset(idempotent: bool) -> N
     assert peers.accepted == (2 if idempotent else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("balancer", ["p2c", "round_robin", "random", "weighted", "vnode"])
 def test_a_request_that_was_not_received_goes_to_another_server(wire: str, balancer: str) -> None:
     handlers = [EchoHandler() for _ in range(2)]
@@ -227,6 +231,7 @@ def test_a_request_that_was_not_received_goes_to_another_server(wire: str, balan
     assert all(each.calls for each in handlers)
 
 
+@pytest.mark.slow
 def test_no_call_fails_while_servers_restart(wire: str) -> None:
     def start(address: str) -> RpcServer:
         server = RpcServer(address, wires=(wire,))

@@ -67,6 +67,7 @@ def test_the_documented_example_is_written_and_read() -> None:
     assert shown(switch("big").receive_data(LOGIN_BE)) == [CALL]
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(CUTS, st.binary(max_size=40), ORDERS)
 def test_a_request_may_be_cut_and_followed_by_anything(
@@ -179,6 +180,7 @@ def test_replies_are_bare_or_have_a_length(order: Order, caplog: pytest.LogCaptu
     assert "no such" in caplog.text
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.binary(max_size=200), CUTS, ORDERS)
 def test_random_bytes_raise_nothing(random_bytes: bytes, at: list[int], order: Order) -> None:
@@ -210,6 +212,7 @@ OTHERS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(OTHERS, st.integers(4, 64), ORDERS)
 def test_bytes_of_other_protocols_are_not_taken_for_mprpc(
@@ -219,6 +222,7 @@ def test_bytes_of_other_protocols_are_not_taken_for_mprpc(
     assert opened.probe(data[:size]) is Probe.NO
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(
     st.text(st.characters(codec="ascii", exclude_characters=".\0"), min_size=1, max_size=60),

@@ -231,6 +231,7 @@ server.run(started=lambda: print(server.address, flush=True))
 """
 
 
+@pytest.mark.slow
 def test_a_killed_server_leaves_no_success_behind() -> None:
     with subprocess.Popen([sys.executable, "-c", SERVER], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None

@@ -14,7 +14,7 @@ from unit_test.interop.clusters import Process
 from unit_test.protocols.mprpc.fixbug import ROOT
 from unit_test.support.net import dead_address
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 SAMPLE = ROOT / "samples" / "mprpc_user"
 ANSWERS = [

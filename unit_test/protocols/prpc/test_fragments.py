@@ -188,6 +188,7 @@ def test_a_cancelled_request_is_dropped_at_both_ends(pair):
     assert (pair.client.unsent_bytes, pair.server.stream_counts()) == (0, (0, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_fragments_arrive_in_any_parts_and_in_place(pair, seed):
     rng = random.Random(seed)

@@ -50,6 +50,7 @@ def test_the_same_call_reads_the_same_from_memory() -> None:
     assert first == second
 
 
+@pytest.mark.slow
 def test_memory_of_calls_is_bounded(memory_used):
     decoder = server()
     names = [f"m{each}" for each in range(20_000)]

@@ -76,6 +76,7 @@ STREAMS = st.lists(FRAMES, max_size=6).map(b"".join) | st.binary(max_size=60)
 MIXED = st.tuples(STREAMS, st.binary(max_size=14)).map(b"".join)
 
 
+@pytest.mark.slow
 @MANY
 @given(SIDES, MIXED, st.binary(max_size=300), CUTS)
 def test_any_cut_gives_the_same_events_or_one_named_error_and_never_fills_memory(
@@ -97,6 +98,7 @@ def check_cut(side: Literal["server", "client"], data: bytes, at: list[int]) -> 
     assert events == decode(side, data)
 
 
+@pytest.mark.slow
 @MANY
 @given(SIDES, st.lists(METAS | NEARLY_PLAIN, min_size=1, max_size=4), BODY)
 def test_the_cutter_reads_what_the_general_decoder_reads(side, metas, body) -> None:
@@ -173,6 +175,7 @@ def test_an_attachment_that_can_change_is_copied() -> None:
     assert bytes(pieces)[-1] == 0
 
 
+@pytest.mark.slow
 @MANY
 @given(METAS)
 def test_decoder_and_protobuf_agree_on_what_can_be_decoded(meta: bytes) -> None:
@@ -193,6 +196,7 @@ def test_decoder_and_protobuf_agree_on_what_can_be_decoded(meta: bytes) -> None:
 # -- round trips ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @MANY
 @given(
     service=TEXT, method=TEXT, correlation_id=INT64, payload=BODY, attachment=BODY,
@@ -239,6 +243,7 @@ def check_reply(correlation_id, payload, **more) -> None:
     }  # fmt: skip
 
 
+@pytest.mark.slow
 @MANY
 @given(INT64, st.integers(1, 2**31 - 1), st.text(max_size=50), FIELDS)
 def test_error_round_trip(correlation_id, errno, text, user_fields) -> None:
@@ -280,6 +285,7 @@ def brpc_meta() -> type:
 AS_BRPC = brpc_meta()
 
 
+@pytest.mark.slow
 @MANY
 @given(TEXT, TEXT, INT64, st.integers(0, 2**31 - 1), FIELDS)
 def test_brpc_and_we_read_each_other(service, method, correlation_id, timeout_ms, fields) -> None:
@@ -313,6 +319,7 @@ def check_we_read_brpc(service, method, correlation_id, timeout_ms, user_fields)
     assert (event.correlation_id, event.user_fields) == (correlation_id, user_fields or None)
 
 
+@pytest.mark.slow
 @MANY
 @given(INT64)
 def test_ids_of_plain_frames_are_canonical(correlation_id: int) -> None:

@@ -26,6 +26,7 @@ print(len(golden.GOLDEN), "vectors")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("implementation", ["upb", "python"])
 def test_golden_bytes_read_the_same_on_each_implementation(implementation: str) -> None:

@@ -53,6 +53,7 @@ def outcome_of(kind, data, descriptor):
         return "refused"
 
 
+@pytest.mark.slow
 @each_meta
 @given(data=st.data())
 def test_they_write_the_same_bytes_and_merge_alike_without_protobuf(original, data):
@@ -64,6 +65,7 @@ def test_they_write_the_same_bytes_and_merge_alike_without_protobuf(original, da
     assert outcome_of(small, encoded, descriptor) == outcome_of(original, encoded, descriptor)
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 @each_meta
 @given(data=st.data(), seed=st.integers())

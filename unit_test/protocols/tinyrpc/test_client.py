@@ -84,6 +84,7 @@ ways = pytest.mark.parametrize("wire", ["tinyrpc", "tinyrpc-http", "geerpc-http"
 codecs = pytest.mark.parametrize("codec", ["gob", "json", "msgpack"])
 
 
+@pytest.mark.slow
 @ways
 @codecs
 def test_typed_calls_of_a_real_server(address: str, wire: str, codec: str) -> None:
@@ -134,6 +135,7 @@ def test_a_type_definition_is_sent_before_its_first_use(
     assert (first, second) == ([3], 7)
 
 
+@pytest.mark.slow
 @codecs
 def test_many_calls_share_a_connection(address: str, codec: str, foo: Foo) -> None:
     with RpcClient(address, wire="tinyrpc", codec=codec) as client:
@@ -365,6 +367,7 @@ def test_what_the_server_does_not_read_is_bounded() -> None:
         release.set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("balancer", ["p2c", "round_robin", "random", "weighted", "vnode"])
 def test_every_balancer_works_with_this_protocol(balancer: str) -> None:
     objects = [Foo() for _ in range(2)]
@@ -383,6 +386,7 @@ def test_every_balancer_works_with_this_protocol(balancer: str) -> None:
     assert all(each.calls for each in objects)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["tinyrpc", "tinyrpc-http"])
 def test_no_call_fails_while_servers_restart(wire: str) -> None:
     def start(address: str) -> RpcServer:

@@ -76,6 +76,7 @@ def plain(address: str) -> str:
     return address.partition("@")[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["gob", "json", "msgpack"])
 def test_clients_of_one_server(foos: dict[str, Foo], codec: str) -> None:
     address = next(iter(foos))

@@ -122,6 +122,7 @@ def test_five_calls_at_once_get_their_own_replies(caller: Open) -> None:
     assert not asked
 
 
+@pytest.mark.slow
 def test_a_long_value_costs_the_loop_no_more_than_what_was_read(
     caller: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,6 +172,7 @@ def gee_port() -> Iterator[RpcServer]:
     server.stop(0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dialect", ["tinyrpc", "geerpc"])
 @pytest.mark.parametrize("size", [1, 1000])
 def test_option_and_first_request_may_come_together_or_in_pieces(
@@ -210,6 +212,7 @@ def test_connect_leads_to_both_dialects(port: tuple[RpcServer, Foo], dialect: Di
     foo.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "named"),
     [

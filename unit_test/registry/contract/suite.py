@@ -84,6 +84,7 @@ class ListContract:
                 view.until_addresses(one.address, two.address)
             view.until_addresses(one.address)
 
+    @pytest.mark.slow
     def test_an_outage_removes_no_server(self, harness: Harness, tmp_path: Path) -> None:
         service = new_service()
         one, two = server_of(harness, service), server_of(harness, service)
@@ -104,6 +105,7 @@ class ListContract:
             later.close()
             view.until_addresses(one.address)  # and nothing stale
 
+    @pytest.mark.slow
     def test_the_last_list_is_cached_on_disk(self, harness: Harness, tmp_path: Path) -> None:
         service = new_service()
         server = server_of(harness, service)
@@ -114,6 +116,7 @@ class ListContract:
                 again.until_addresses(server.address)
                 assert again.lists[-1].remembered
 
+    @pytest.mark.slow
     def test_a_client_that_starts_while_the_registry_is_down(
         self, harness: Harness, tmp_path: Path
     ) -> None:
@@ -143,6 +146,7 @@ class ListContract:
                 view.until_addresses()
                 assert "has no server" in str(view.resolver.error_state())
 
+    @pytest.mark.slow
     def test_two_hundred_servers(self, harness: Harness, tmp_path: Path) -> None:
         service = new_service()
         servers = [server_of(harness, service) for _ in range(MANY)]
@@ -273,6 +277,7 @@ class AnnounceContract(ListContract):
             far.stop(0.0)
             assert zones() == {"a"}
 
+    @pytest.mark.slow
     def test_a_crashed_server_is_removed_when_it_expires(
         self, harness: Harness, tmp_path: Path
     ) -> None:
@@ -287,6 +292,7 @@ class AnnounceContract(ListContract):
             crashing.kill()
             view.until_addresses(one.address)
 
+    @pytest.mark.slow
     def test_a_server_that_restarts_before_it_expires_stays(
         self, harness: Harness, tmp_path: Path
     ) -> None:
@@ -306,6 +312,7 @@ class AnnounceContract(ListContract):
                 with announced(harness, three, tmp_path / "3"):
                     view.until_addresses(one.address, three.address)
 
+    @pytest.mark.slow
     def test_changes_during_an_outage_arrive_after_it(
         self, harness: Harness, tmp_path: Path
     ) -> None:
@@ -325,6 +332,7 @@ class AnnounceContract(ListContract):
             second.until_addresses(server.address)
             first.until_addresses(stays.address)
 
+    @pytest.mark.slow
     def test_a_lost_session_is_made_anew(self, harness: Harness, tmp_path: Path) -> None:
         service = new_service()
         server = server_of(harness, service)
@@ -339,6 +347,7 @@ class AnnounceContract(ListContract):
             registrar.update(replace(server, weight=2.0))
             view.until(lambda: weight_of(view, server.address) == 2.0, "a new weight")
 
+    @pytest.mark.slow
     def test_a_burst_of_changes_causes_few_lists(self, harness: Harness, tmp_path: Path) -> None:
         service, last = new_service(), ("last",)
         server = server_of(harness, service)

@@ -84,6 +84,7 @@ def server_at(registry: str | list[str], folder: Path) -> RpcServer:
     return server
 
 
+@pytest.mark.slow
 def test_servers_first_then_clients_then_the_old_registry_goes(
     clusters: list[OneCenter], tmp_path: Path
 ) -> None:

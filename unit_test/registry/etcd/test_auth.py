@@ -117,6 +117,7 @@ def test_a_token_that_etcd_has_forgotten_is_replaced(
             assert gateway.ask(path, body).header.cluster_id
 
 
+@pytest.mark.slow
 def test_a_server_stays_announced_though_its_tokens_expire(guarded: str, tmp_path: Path) -> None:
     """Heartbeats use no token, so the one that it has expires."""
     wanted = target(guarded, tmp_path, "bob:pw", expiry=3)
@@ -162,6 +163,7 @@ def test_a_refused_user_gets_the_reason(
             view.open()
 
 
+@pytest.mark.slow
 def test_a_refused_service_does_not_affect_the_others(
     guarded: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

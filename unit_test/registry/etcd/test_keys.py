@@ -259,6 +259,7 @@ def test_a_record_too_large_for_etcd_is_refused(
     session.close()
 
 
+@pytest.mark.slow
 def test_an_unreadable_key_is_ignored_with_one_warning(
     etcd: EtcdCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -155,6 +155,7 @@ def test_a_refusal_with_a_new_token_is_reported(guarded: Guarded, target: Target
             assert guarded.logins <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["v1", "v2"])
 @pytest.mark.parametrize(
     ("code", "kind"),

@@ -233,6 +233,7 @@ def test_the_servers_survive_a_restart(registry: Start, state: Path) -> None:
     wait_until(lambda: third.registry.addresses == [])
 
 
+@pytest.mark.slow
 def test_the_file_is_not_written_for_each_of_many_servers(
     registry: Start, state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -293,6 +294,7 @@ def test_missing_requirements_are_reported(tmp_path: Path) -> None:
         HttpRegistry(RpcServer("127.0.0.1:0"), servers_max=0)
 
 
+@pytest.mark.slow
 def test_the_program(tmp_path: Path) -> None:
     state = tmp_path / "state"
     command = [sys.executable, "-m", "libevrpc.cli", "registry", "--listen", "127.0.0.1:0"]
@@ -312,6 +314,7 @@ def test_the_program(tmp_path: Path) -> None:
             assert program.wait(20) == 0
 
 
+@pytest.mark.slow
 def test_an_invalid_command_line_causes_one_line(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "libevrpc.cli", "registry", "--listen", "127.0.0.1:0"]
     foreign = tmp_path / "foreign"

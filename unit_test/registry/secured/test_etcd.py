@@ -145,6 +145,7 @@ def test_transactions_change_only_the_keys_of_their_server(
             new.heartbeat(0.0)
 
 
+@pytest.mark.slow
 def test_long_messages_pass_the_windows_of_http2(
     without_users: EtcdCluster, issuer: Issuer
 ) -> None:
@@ -226,6 +227,7 @@ def test_a_refusal_says_where_the_user_comes_from(with_users: EtcdCluster, issue
         gateway.ask("/v3/kv/range", range_of(b"/libevrpc/"))
 
 
+@pytest.mark.slow
 def test_a_member_that_returns_with_an_expired_certificate_is_logged(
     without_users: EtcdCluster, issuer: Issuer, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -268,6 +270,7 @@ class SecuredHarness(Harness):
         """Leave the cluster to the next test."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case",
     [

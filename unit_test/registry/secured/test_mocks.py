@@ -111,6 +111,7 @@ def test_a_certificate_for_servers_is_named(issuer: Issuer) -> None:
         assert "needs the extended key usage clientAuth" in error_of(peers, RegistryTls(**files))
 
 
+@pytest.mark.slow
 def test_only_without_a_ca_file_are_the_cas_of_the_system_trusted(
     issuer: Issuer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -243,6 +244,7 @@ def answer_http_1(sock: ssl.SSLSocket) -> None:
     read_to_end(sock)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "words"),
     [

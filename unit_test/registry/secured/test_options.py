@@ -35,6 +35,7 @@ def chosen(target: str, **settings: str) -> RegistryTls | None:
     return tls_of(parse_target(target), ClientSettings(**settings))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS)
 def test_only_an_option_or_the_setting_turns_tls_on(target: str, issuer: Issuer) -> None:
     own = texts(issuer.client()) | {"tls": "required"}

@@ -87,6 +87,7 @@ def expect_failure(target: str, words: list[str], caplog: pytest.LogCaptureFixtu
         wait_until(is_logged)
 
 
+@pytest.mark.slow
 def test_a_server_registers_is_called_and_leaves(registry: Secured, issuer: Issuer) -> None:
     target, service = with_options(registry.target, **issuer.client()), new_service()
 
@@ -117,6 +118,7 @@ def test_a_grpcio_style_channel_takes_the_target(registry: Secured, issuer: Issu
         assert check(b"", timeout=WAIT_S, wait_for_ready=True) == b"\x08\x01"  # SERVING
 
 
+@pytest.mark.slow
 def test_calls_and_the_registry_have_separate_certificates(
     registry: Secured, issuer: Issuer, tmp_path: Path
 ) -> None:
@@ -133,6 +135,7 @@ def test_calls_and_the_registry_have_separate_certificates(
         assert client.call(f"{service}.sum", 1, 2) == 3
 
 
+@pytest.mark.slow
 def test_the_setting_alone_uses_the_files_of_the_program(registry: Secured, issuer: Issuer) -> None:
     own, service = issuer.client() | {"tls": "off", "registry_tls": "required"}, new_service()
     with (
@@ -170,6 +173,7 @@ def test_the_command_registers(registry: Secured, issuer: Issuer, tmp_path: Path
             sidecar.end()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_prompt_errors")
 @pytest.mark.parametrize(
     ("mistake", "words"),
@@ -212,6 +216,7 @@ def test_the_host_is_checked_and_not_its_address(
     expect_failure(target, ["not valid for 'localhost'"], caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_prompt_errors")
 def test_a_renewed_certificate_needs_no_restart(
     registry: Secured, issuer: Issuer, caplog: pytest.LogCaptureFixture
@@ -227,6 +232,7 @@ def test_a_renewed_certificate_needs_no_restart(
         view.until_addresses(server.address)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_prompt_errors")
 @pytest.mark.parametrize("kind", ["etcd", "zookeeper", "consul"])
 def test_tls_at_a_plaintext_port_is_named(

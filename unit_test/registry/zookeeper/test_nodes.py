@@ -180,6 +180,7 @@ def test_two_hundred_servers_are_read_once_each(
         assert set(asked) <= {f"{root}/a.B/7", f"{root}/a.B/8"}
 
 
+@pytest.mark.slow
 def test_many_nodes_are_written_and_deleted_together(zookeeper: ZooKeeperCluster) -> None:
     name = new_name("Wide")
     methods = [f"m{number}" for number in range(300)]

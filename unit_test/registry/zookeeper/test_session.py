@@ -74,6 +74,7 @@ def test_a_user_that_leaves_a_shared_session_leaves_no_node(
         assert addresses(session) == []
 
 
+@pytest.mark.slow
 def test_a_user_that_leaves_while_disconnected_leaves_no_node(
     zookeeper: ZooKeeperCluster,
 ) -> None:

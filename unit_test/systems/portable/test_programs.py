@@ -200,6 +200,7 @@ def listed(tmp_path):
     return path
 
 
+@pytest.mark.slow
 def test_an_embedded_center_keeps_its_record_and_locks_its_folder(listed, tmp_path, capfd):
     center, data = CenterNode(1, listed, data_dir=str(tmp_path / "data")), tmp_path / "data"
     state = {"state_dir": str(tmp_path)}
@@ -215,6 +216,7 @@ def test_an_embedded_center_keeps_its_record_and_locks_its_folder(listed, tmp_pa
     assert "Traceback" not in capfd.readouterr().err
 
 
+@pytest.mark.slow
 def test_an_embedded_center_ends_with_its_program(listed, tmp_path):
     program = (
         "import os, sys; from center.embed import CenterNode\n"
@@ -236,6 +238,7 @@ def command(*words, folder=None):
     return subprocess.run(words, cwd=folder, input="", capture_output=True, text=True)
 
 
+@pytest.mark.slow
 def test_a_token_from_keygen_protects_a_server(tmp_path):
     path = tmp_path / "token"
     assert command("keygen", "token", path).returncode == 0
@@ -244,6 +247,7 @@ def test_a_token_from_keygen_protects_a_server(tmp_path):
         assert command("call", server.address, "Stock.count", "--token-file", path).stdout == "3\n"
 
 
+@pytest.mark.slow
 def test_json_in_a_pipe_is_valid_whatever_the_code_page():
     with RpcServer("127.0.0.1:0") as server:
         server.add_object(Names())
@@ -252,12 +256,14 @@ def test_json_in_a_pipe_is_valid_whatever_the_code_page():
         assert json.loads(subprocess.check_output(words, input=b"", env=environ)) == "ä螺😀"
 
 
+@pytest.mark.slow
 def test_run_ends_with_the_status_of_its_program():
     program = "import grpc; print(type(grpc.server(None)).__module__); raise SystemExit(7)"
     done = command("run", sys.executable, "-c", program)
     assert (done.returncode, done.stdout.partition(".")[0]) == (7, "libevrpc")
 
 
+@pytest.mark.slow
 def test_gen_compiles_a_service(tmp_path):
     text = 'syntax = "proto3"; message M {} service S { rpc Get(M) returns (M); }'
     (tmp_path / "s.proto").write_text(text)
@@ -277,6 +283,7 @@ def test_a_sample_runs(name):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_serve_reloads_a_changed_service(tmp_path):
     source = "class Version:\n    def get(self):\n        return {}\n"
     (path := tmp_path / "version.py").write_text(source.format(1))
