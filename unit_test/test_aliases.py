@@ -21,6 +21,29 @@ def test_an_attribute_is_read_and_set_under_both_names():
     assert owner._size_ == 1
     owner._size_ = 2
     assert owner.size == 2
+    del owner.size
+    assert not hasattr(owner, "_size_")
+
+
+def test_a_class_attribute_under_the_old_name_reaches_the_library():
+    class Theirs(Owner):
+        size = 3
+
+    assert Theirs()._size_ == 3
+
+
+def test_the_override_of_a_later_base_is_found():
+    class First(Owner):
+        pass
+
+    class Second(Owner):
+        def steps(self):
+            return ["second"]
+
+    class Both(First, Second):
+        pass
+
+    assert Both()._steps_() == ["second"]
 
 
 def test_a_method_is_overridden_under_either_name():

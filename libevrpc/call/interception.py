@@ -110,7 +110,11 @@ class Call:
 
     @property
     def controller(self) -> EitherController:
-        """The `ClientController` or `ServerController`. Type checkers allow the members of both."""
+        """The `ClientController` or `ServerController`.
+
+        Type checkers take it for both at once. They therefore allow the members of both, and skip
+        the `else` after an `isinstance` test of it.
+        """
         found: EitherController = self._holder_.controller or self._holder_.new_controller()
         return found
 

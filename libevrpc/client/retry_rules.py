@@ -168,7 +168,7 @@ def decide(failure: Failure, history: History, terms: Terms, now_s: float) -> De
             or _after_failed_dial(failure, history, terms, now_s)
             or _by_budget(failure, history, terms, now_s)
         )
-    return decision or _by_program(failure, history, terms, now_s)
+    return decision or _by_call_or_method(failure, history, terms, now_s)
 
 
 def is_returned(failure: Failure, history: History) -> bool:
@@ -278,13 +278,13 @@ def _by_budget(failure: Failure, history: History, terms: Terms, now_s: float) -
     if now_s + delay_s >= terms.deadline_s:
         return None
     if _fails_fast(failure, terms):  # It takes the credit, but only rules 7 and 8 may repeat it.
-        decision = _by_program(failure, history, terms, now_s)
+        decision = _by_call_or_method(failure, history, terms, now_s)
     else:
         decision = _retry(failure, replace(history, counted=history.counted + 1), delay_s)
     return replace(decision, takes_credit=terms.has_credit)
 
 
-def _by_program(failure: Failure, history: History, terms: Terms, now_s: float) -> Decision:
+def _by_call_or_method(failure: Failure, history: History, terms: Terms, now_s: float) -> Decision:
     """Apply rules 7 and 8, which the call or its method asks for, or else fail the call."""
     policy = terms.status_policy
     left_s = max(0.0, terms.deadline_s - now_s)

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import ClassVar, Self
 
+from libevrpc.aliases import also_named
 from libevrpc.config.rules import Rule, require
 from libevrpc.errors import ConfigError
 
@@ -24,6 +25,7 @@ class _WithOrigins:
     _places: Mapping[str, str]
 
 
+@also_named("check_together", "given_names", "note_origins")
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Settings(_WithOrigins):
     """Base of all kinds of settings: checks every value when an object is made."""

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import grpc
 from google.protobuf import descriptor_pool
@@ -43,10 +43,6 @@ from libevrpc.protocols.events import Streams
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 from libevrpc.registry.base import Resolver
 from libevrpc.registry.targets import parse_target
-
-if TYPE_CHECKING:
-    pass
-
 
 log = logging.getLogger(__name__)
 
