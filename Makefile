@@ -53,7 +53,7 @@ help:
 	@echo 'make test-faults  test centers that are cut off, frozen and flooded (as root)'
 	@echo 'make test-dist    install the wheel, the sdist and the last commit, and run the tutorial with each'
 	@echo 'make test-all     run the tests without sockets on each other supported Python (or PYTHONS=...)'
-	@echo 'make test-old     run quick tests with the oldest allowed releases of the dependencies'
+	@echo 'make test-old     run most tests with the oldest allowed releases of the dependencies'
 	@echo 'make test-pydantic  run everyday typed calls with the oldest supported Pydantic'
 	@echo 'make test-released  run the contract suite and the samples of the last release (or RELEASE=commit) on this source;'
 	@echo '                    ALL=1 adds the examples of its manual, and its tests that use only public names'
@@ -144,7 +144,7 @@ test-all: $(STAMP)
 # Unlike test-all, this includes tests with sockets and processes: those use the dependencies.
 test-old: $(STAMP)
 	@python=$$(RELEASES=oldest tools/checks/venv_for.sh '$(or $(PYTHONS),python3.11)') && \
-	  "$$python" -m pytest -q -n "$$(nproc)" --dist loadgroup --no-loadscope-reorder -m 'not sim and not slow' \
+	  "$$python" -m pytest -q -n "$$(nproc)" --dist loadgroup --no-loadscope-reorder -m 'not sim' \
 	  $(or $(ARGS),$(addprefix unit_test/,balancing call center channel cli client cluster config \
 	    encoding lars observe protocols registry server net/test_tls.py net/test_tls_identities.py))
 

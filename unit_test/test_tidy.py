@@ -45,7 +45,6 @@ BANNED_MODULES = {
 }
 BANNED_MODULES_ALLOWED = {
     ("pickle", "unit_test/client/test_copies.py"),  # programs may pickle what they get from us
-    ("marshal", "unit_test/support/compiled_dataclasses.py"),  # it reads only its own files
 }
 
 STRUCT_USERS: dict[str, str] = {

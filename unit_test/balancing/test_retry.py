@@ -123,6 +123,7 @@ def test_with_a_share_of_zero_only_unexecuted_calls_are_retried() -> None:
     assert step(failed(111), sent=False, has_credit=False) == Retry(0.0)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.floats(0, 5), st.booleans()), max_size=200))
 def test_budget_never_lends(events: list[tuple[float, bool]]) -> None:
     budget, now_s, calls, draws = RetryBudget(0.2, 1.0), 0.0, 0, 0

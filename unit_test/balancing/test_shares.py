@@ -72,6 +72,7 @@ def test_a_canary_that_fails_or_is_full_gets_no_call():
     assert percents(balancer) == {"a": 100}
 
 
+@pytest.mark.slow
 def test_a_retry_goes_to_a_canary_last():
     balancer = made(A, B, canary(50))
     assert percents(balancer, [A]) == {"b": 100}

@@ -429,6 +429,7 @@ def test_errors_that_cannot_be_declared_are_refused(errors, words):
         RpcServer().add_object(kind())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 @pytest.mark.parametrize(("error", "faulty"), [(KeyError, False), (ValueError, True)])
 def test_only_undeclared_exceptions_count_against_a_server(

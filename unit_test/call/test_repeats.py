@@ -118,6 +118,7 @@ def test_nested_interceptors_share_the_limit(call_through, vault):
     assert len(vault.tokens) == 17
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 def test_repetitions_share_the_deadline(call_through, vault):
     def late(call):
@@ -201,6 +202,7 @@ def test_a_server_does_not_run_a_handler_again(site, kind, caplog):
     assert "only the unary calls of a client can be repeated" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_error_stands_after_the_last_repetition(call_through, vault):
     def insisting(call):
         while True:

@@ -157,6 +157,7 @@ def test_ctrl_c_is_for_the_program_alone(listed: Path, tmp_path: Path, launched:
     assert len(launched) == 1
 
 
+@pytest.mark.slow
 def test_a_child_that_dies_is_started_again_as_soon_as_that_is_possible(
     listed: Path,
     tmp_path: Path,

@@ -109,6 +109,7 @@ def test_what_comes_from_outside_is_bounded_and_results_are_not(
     assert mailbox.take() == [question, Tick(), report("a:1", 0.2)]
 
 
+@pytest.mark.slow
 def test_nothing_is_lost_between_threads(mailbox: Mailbox) -> None:
     each_thread = 5000
     taken: list[Event | StatusRequest] = []

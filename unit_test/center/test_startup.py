@@ -145,6 +145,7 @@ ready.wait()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_info"), reason="glibc alone")
 def test_the_threads_of_a_center_share_one_heap(tmp_path: Path) -> None:
     heaps = {}

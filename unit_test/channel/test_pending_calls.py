@@ -116,6 +116,7 @@ def test_one_timer_expires_the_unanswered_calls_in_order(monkeypatch):
     assert list(scene.pending.futures.values()) == [calls[4]]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["add", "end", "expire"]), st.integers(0, 20))))
 def test_deadlines_agree_with_a_search_of_all_calls(steps):
     in_flight = {}

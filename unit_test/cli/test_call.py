@@ -222,6 +222,7 @@ def test_list_shows_types_and_signatures(run: Any, serving: Any) -> None:
     assert {each["name"] for each in listed["Foo"]["methods"]} >= {"Sum", "who"}
 
 
+@pytest.mark.slow
 def test_a_server_without_descriptions_needs_a_proto_file(run: Any) -> None:
     with ForeignPeer() as peer:
         done = run("call", peer.address, "echo.EchoService/Echo")

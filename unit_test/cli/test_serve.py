@@ -146,6 +146,7 @@ def test_flags_are_settings(serve, tmp_path, monkeypatch):
     assert list(parts_of(serve(f"{HERE}:whole_server")).services.offers) == ["Whole"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "named"),
     [

@@ -89,6 +89,7 @@ def test_a_wrong_edition_names_its_flag(capsys):
     assert "--edition: edition = 0.5: must be one of" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_client_section_of_the_named_file_is_used(start, serve, monkeypatch):
     (serve.folder / "my.ini").write_text("[server]\nworkers = 2\n[client]\ntimeout_s = 7\n")
     monkeypatch.setenv("LIBEVRPC_CONFIG", str(serve.folder / "my.ini"))

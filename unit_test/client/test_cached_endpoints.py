@@ -102,6 +102,7 @@ def test_the_list_of_a_new_cluster_is_used_when_all_cached_servers_are_gone(
         assert way(client, timeout_s=WAIT_S) == 3
 
 
+@pytest.mark.slow
 @ways
 def test_a_cached_server_that_still_runs_is_called_without_the_center(
     way: Way,

@@ -90,6 +90,7 @@ def test_the_table_of_retries(
     assert controller.retries == (0 if errno else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("percent", "floor"),
     [(0.0, 0), (0.001, 100)],  # ten a second for ten seconds

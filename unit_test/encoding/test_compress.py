@@ -33,6 +33,7 @@ def test_round_trip(kind: int, data: bytes) -> None:
     assert decompress(kind, compress(kind, data), len(data)) == data
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.sampled_from(KINDS[1:]), st.binary(max_size=60))
 def test_any_bytes_inflate_or_are_refused_by_number(kind: int, data: bytes) -> None:

@@ -211,6 +211,7 @@ class Made:
     wide: Wide = field(default_factory=Wide)
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     ("hint", "make"),

@@ -121,6 +121,7 @@ def test_weights_in_the_fields_of_models_are_sent():
         assert math.isclose(sum(each.weight for each in passed(Portfolio, portfolio).assets), 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hint", "change", "value"),
     [

@@ -182,6 +182,7 @@ for module in (grpc, grpc.aio):
 """
 
 
+@pytest.mark.slow
 def test_a_late_install_is_refused_and_changes_nothing(run):
     words, errors = run(
         HELPERS,

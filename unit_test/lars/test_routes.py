@@ -20,6 +20,7 @@ LOCAL = 0x7F000001
 SQL = "x'); DROP TABLE RouteData; -- \\ %s :m \u00e4\U0001f600"
 
 
+@pytest.mark.slow
 def test_creation_and_deletion_are_pushed_to_all_subscribers(each_site):
     service = each_site.routes(threads=2, reload_s=3600)
     other, *peers = (each_site.connect(service) for _ in range(4))

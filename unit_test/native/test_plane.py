@@ -265,6 +265,7 @@ def test_damaged_frames_give_the_same_events(side, data, seed):
         assert decoded(codec, side, *parts) == decoded(in_python(reference), side, *parts)
 
 
+@pytest.mark.slow
 @needs_c
 @given(
     head=st.tuples(NAMES | st.just("x" * 9000), NAMES, SMALL),

@@ -148,6 +148,7 @@ def test_every_form_that_openssl_accepts(write, form):
     assert chain_of_context(context_of(path)) == periods(chain)[:1]
 
 
+@pytest.mark.slow
 def test_damaged_certificates_never_raise():
     _, good = issue()
     der = ssl.PEM_cert_to_DER_cert(good.decode())

@@ -30,6 +30,7 @@ def test_unprintable_text_is_escaped_and_long_text_is_cut(text: str, shown: str)
     assert one_line(text) == shown
 
 
+@pytest.mark.slow
 @given(st.text())
 def test_the_result_is_one_line(text: str) -> None:
     assert one_line(text).isprintable()

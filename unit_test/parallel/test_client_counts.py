@@ -47,7 +47,7 @@ def test_each_credit_of_the_retry_budget_is_taken_once():
     budget, rng = RetryBudget(1.0, 0.0), Random(1)
     budget.called(0.0, TOTAL // 2)
     router = Router("x.Y", RandomBalancer(rng), budget, 3, rng, None, None)
-    assert sum(on_threads(lambda: router.take_credit(0.0))) == TOTAL // 2
+    assert sum(on_threads(lambda _: router.take_credit(0.0), STEPS)) == TOTAL // 2
 
 
 def test_a_throttle_allows_retries_for_exactly_half_of_its_tokens():

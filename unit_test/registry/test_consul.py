@@ -147,6 +147,7 @@ def test_a_refused_token_is_reported_and_can_be_replaced(
     assert "outdated-secret" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_refused_service_does_not_affect_the_others(
     harness: ConsulHarness, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -240,6 +241,7 @@ def test_a_malformed_answer_is_an_error() -> None:
                 ConsulWatchSession(target, "a.B", NO_TOKEN).wait(1.0)
 
 
+@pytest.mark.slow
 def test_malformed_entries_are_skipped_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     good = {"Address": HOST, "Port": closed_port()}
     faults = [{"Port": 0}, {"Address": 5}, {"Address": ""}, {"Tags": [1]}, {"Meta": [1]}]

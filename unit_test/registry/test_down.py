@@ -43,6 +43,7 @@ def test_a_refused_connection_is_reported(target: str, tmp_path: Path) -> None:
         assert "service Foo" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS)
 def test_a_silent_registry_is_reported(target: str, tmp_path: Path, silent: str) -> None:
     with RpcClient(target.format(silent), state_dir=str(tmp_path)) as client:

@@ -72,6 +72,7 @@ def test_a_client_never_falls_back_to_plaintext(plaintext):
         wait_until(lambda: len(beginnings) >= 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plaintext", ANNOUNCING[1:2], indirect=True)
 def test_the_command_sends_no_plaintext(plaintext, capsys):
     assert main(["list", plaintext[0], "--timeout", "2"]) == 3

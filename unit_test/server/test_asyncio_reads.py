@@ -171,6 +171,7 @@ def test_a_mix_of_calls_leaves_the_loop_on_its_worker(no_takeover, readers, monk
         assert all("work" in each for each in readers)
 
 
+@pytest.mark.slow
 def test_other_calls_alone_do_not_keep_the_loop_on_asyncio(monkeypatch):
     monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", 0.3)
     with Site() as site, contextlib.closing(Raw(site.server.address)) as raw:

@@ -173,6 +173,7 @@ class First(Balancer):
         return ready[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [{"retries_max": 0}, {"balancer": First}, {"balancer": "round_robin"}, {"wire": "grpc"}],

@@ -78,6 +78,7 @@ def call(server):
         assert client.call("Foo.Sum", 1, 2) == 3
 
 
+@pytest.mark.slow
 def test_every_probe_waits_for_the_registration_and_ignores_a_later_outage(center, serve, probes):
     server = serve(center.target)
     with grpc.insecure_channel(server.address, [("grpc.enable_http_proxy", 0)]) as channel:
@@ -151,6 +152,7 @@ def test_each_registry_must_confirm(center, stack, serve):
     wait_until(lambda: readiness(server.address) == READY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["etcd://{}", "consul://{}", "zk://{}", "http://{}/registry"])
 def test_another_registry_that_is_down_confirms_nothing(serve, caplog, target):
     server = serve(target.format(closed_address(1)))

@@ -344,6 +344,7 @@ def test_stop_refuses_what_no_worker_has_begun(serve: Callable[..., Serving]) ->
     assert serving.handler.calls == ["until cancelled"]
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("kind", ["waiting", "futures"])
 def test_rolling_restart_loses_no_call(serve: Callable[..., Serving], kind: str) -> None:

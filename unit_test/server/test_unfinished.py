@@ -77,6 +77,7 @@ def test_a_stop_runs_every_one_way_call(world, jobs, caplog, method, closes):
     assert (jobs.done, caplog.text) == ([2] * 10, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["plain", "batched", "slow_to_cancel", "early"])
 def test_a_stop_waits_for_a_handler_whose_call_has_ended(world, jobs, caplog, method):
     jobs.client.future(f"Jobs.{method}", 12, timeout_s=1)

@@ -70,6 +70,7 @@ WAITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize("wait", WAITS)
 def test_a_server_sleeps_while_a_call_waits_and_during_its_drain(wait, monkeypatch):

@@ -121,6 +121,7 @@ def frames(*calls):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["return", "raise", "cancel", "expire", "drain"])
 def test_a_call_that_loses_the_loop_is_like_any_other(start, end):
     service, release = start(), threading.Event()
@@ -154,6 +155,7 @@ def test_the_requests_around_one_that_blocks_are_answered_at_once(start):
     assert (sorted(numbers), service.raw.reply().correlation_id) == ([0, 2], 1)
 
 
+@pytest.mark.slow
 def test_a_handler_with_the_loop_may_call_and_stop_its_server(start):
     service = start()
     assert act(service, lambda: service.client.call("Service.divide", 3)).result() == 2

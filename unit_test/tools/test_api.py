@@ -9,6 +9,8 @@ import pytest
 
 from tools.checks import api
 
+pytestmark = pytest.mark.slow
+
 EXPORT = "from kiosk.stock import Item\n__all__ = ['Item']"
 ITEM = "class Item:\n    'Holds an item.'"
 ENTRY = "::: kiosk.Item\n"

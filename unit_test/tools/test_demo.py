@@ -17,6 +17,8 @@ from libevrpc.gen import center_pb2
 from libevrpc.server.services.services import service_base
 from unit_test.support.rpc import wait_until
 
+pytestmark = pytest.mark.slow
+
 Base: Any = service_base(center_pb2.DESCRIPTOR.services_by_name["Center"])
 GOOD = Findings([120.0], [40.0], 9000)
 CALLS = Counts(started=30_000, returned=30_000)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import tomllib
+
 import pytest
 
 from tools.checks import docs as check_docs
 from tools.generate import settings as gen_config
 
-pytestmark = pytest.mark.untraced
+pytestmark = [pytest.mark.untraced, pytest.mark.slow]
 
 PAGE = check_docs.ROOT / "docs/howto/calls.md"
 
@@ -18,7 +20,6 @@ def faults(text: str) -> list[str]:
     return [each.removeprefix("docs/howto/calls.md:") for each in found]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -71,9 +72,8 @@ def test_generated_files_are_up_to_date_and_follow_the_settings(monkeypatch) -> 
     ("instead", "named"),
     [("", "workers"), ('"workers", "workers",', "workers"), ('"workers", "wokers",', "wokers")],
 )
-def test_each_setting_needs_exactly_one_topic(instead, named, monkeypatch, tmp_path) -> None:
-    topics = tmp_path / "topics.toml"
-    topics.write_text(gen_config.TOPICS.read_text().replace('"workers",', instead))
-    monkeypatch.setattr(gen_config, "TOPICS", topics)
+def test_each_setting_needs_exactly_one_topic(instead, named, monkeypatch) -> None:
+    topics = gen_config.TOPICS.read_text().replace('"workers",', instead)
+    monkeypatch.setattr(gen_config, "TOPIC_TABLES", tomllib.loads(topics))
     with pytest.raises(SystemExit, match=f"check {named}$"):
         gen_config.topics_of("server")

@@ -49,6 +49,7 @@ def settled(table: Assigned | None, weights: dict[str, float]) -> Assigned:
     raise AssertionError("the assignment never settles")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "limit"), [(1, 1.0), (3, 1.01), (10, 1.01), (100, 1.01), (1000, 1.04)]
 )

@@ -394,6 +394,7 @@ def test_a_full_buffer_refuses_new_servers_and_drops_old_departures(
     assert [each.address for each in buffer.take()[0].departures] == ["10.0.0.6:80"]
 
 
+@pytest.mark.slow
 def test_no_forward_is_longer_than_its_receiver_reads() -> None:
     buffer = ReportBuffer()
     reports = [

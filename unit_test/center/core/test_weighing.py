@@ -323,6 +323,7 @@ def test_servers_are_compared_within_their_rarest_shared_service():
     assert Service(150, 0, a=a, b=b, **others).run(10) == about(0.33, *[1] * 6)
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 def test_a_hundred_unequal_machines_come_to_rest_below_their_limits():
     rng = Random(8)

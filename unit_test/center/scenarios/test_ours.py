@@ -82,6 +82,7 @@ def test_ours_a_follower_is_cut_from_the_leader_alone(staged: Staged) -> None:
     assert (play.settle(), len(play.leaderships())) == (leader, 1)
 
 
+@pytest.mark.slow
 def test_ours_two_two_one_of_five(staged: Staged) -> None:
     play = staged(5, brief=True)
     play.start()

@@ -349,6 +349,7 @@ def test_what_is_something_else_is_refused(value: Any, hint: Any, named: str) ->
     assert refusal(GobWriter().message(value), hint) == named
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.binary(max_size=60))
 @example(b"\x05\x04\x00\xf8\xff\xff")

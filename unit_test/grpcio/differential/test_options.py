@@ -104,6 +104,7 @@ def test_keepalive_cancels_the_calls_of_a_silent_client():
     assert same(program)
 
 
+@pytest.mark.slow
 def test_keepalive_keeps_a_client_that_answers():
     def program(library):
         method = waiting_handler(ends := queue.SimpleQueue(), 1.5)

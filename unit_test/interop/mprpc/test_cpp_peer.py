@@ -27,7 +27,10 @@ from unit_test.support.rpc import WAIT_S, wait_until
 from unit_test.support.services import require
 
 BUILD_S = 240.0
-pytestmark = [pytest.mark.live, pytest.mark.timeout(BUILD_S + 60.0)]  # the first one builds
+pytestmark = [
+    pytest.mark.live,
+    pytest.mark.timeout(BUILD_S + 60.0),
+]  # the first one build, pytest.mark.slow]
 
 HERE = Path(__file__).resolve().parent
 HEADERS = {
@@ -99,7 +102,6 @@ def consume(peer: Path, registry: str) -> Consume:
     return run
 
 
-@pytest.mark.slow
 def test_our_server_is_called_by_the_cpp_consumer(consume: Consume, registry: str) -> None:
     user = "UserServiceRpc"
     with providing(Users(), Friends()), plain_client(registry) as plain:

@@ -426,6 +426,7 @@ def test_a_request_is_known_by_its_first_word(head: bytes, answer: Probe) -> Non
     assert probe_http(head) is answer
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=300), st.integers(1, 299))
 def test_random_bytes_become_requests_or_faults(random_bytes: bytes, cut: int) -> None:
     connection = HttpConnection(LIMITS)

@@ -38,6 +38,7 @@ for wrong in (
 """
 
 
+@pytest.mark.slow
 def test_all_else_works_and_errors_name_the_missing_package() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=30, check=True

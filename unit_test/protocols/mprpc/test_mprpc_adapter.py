@@ -63,6 +63,7 @@ def consumer() -> object:
 Make = Callable[[Serving], Consumer]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 4, 3584, 3 << 20])
 @pytest.mark.parametrize("inline", [False, True])
 def test_replies_of_every_size_arrive_whole(

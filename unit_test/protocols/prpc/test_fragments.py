@@ -333,6 +333,7 @@ def test_a_cancelled_reply_is_dropped_at_both_ends(pair):
     assert not pair.client.decoder.fragmented
 
 
+@pytest.mark.slow
 def test_a_shrinking_window_takes_back_no_room_that_was_offered(pair, clock, monkeypatch):
     monkeypatch.setattr(streams, "UNCONSUMED_BYTES_MAX", 0)
     stream_id, request = pair.stream(BOTH_STREAMS)

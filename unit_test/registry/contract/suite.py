@@ -254,6 +254,7 @@ class AnnounceContract(ListContract):
             server.set_share(5)
             view.until(lambda: 0.05 in (share_of(each.tags) for each in view.now), "it has a share")
 
+    @pytest.mark.slow
     def test_a_client_calls_servers_with_the_tags_it_prefers(
         self, harness: Harness, tmp_path: Path
     ) -> None:

@@ -157,6 +157,7 @@ def test_keys_deleted_by_hand_come_back(
     session.close()
 
 
+@pytest.mark.slow
 def test_a_late_transaction_of_a_frozen_member_is_refused(etcd: EtcdCluster, root: str) -> None:
     """It was given up, repeated at another member, and is carried out after later changes."""
     with Relay(etcd.address(1)) as frozen, Relay(etcd.address(1)) as well:

@@ -117,6 +117,7 @@ def target(guarded: Guarded, tmp_path: Path) -> Target:
     return target_for(guarded.peers.address, auth_file=secret(tmp_path, "bob:pw"))
 
 
+@pytest.mark.slow
 def test_every_request_logs_in_again_once(guarded: Guarded, target: Target) -> None:
     session, view = EtcdAnnounceSession(target), EtcdWatchSession(target, "a.Foo")
     with closing(session), closing(view):

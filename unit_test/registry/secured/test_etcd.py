@@ -94,6 +94,7 @@ def stored(cluster: EtcdCluster, root: str) -> dict[str, int]:
     return {each.key.decode(): each.lease for each in read_answer(json.dumps(answer).encode()).kvs}
 
 
+@pytest.mark.slow
 def test_answers_equal_those_of_the_gateway(without_users: EtcdCluster, issuer: Issuer) -> None:
     lease = witness(without_users, "lease/grant", TTL=600)["ID"]
     for name in "abc":
@@ -183,6 +184,7 @@ def test_a_watch_reports_compaction(without_users: EtcdCluster, issuer: Issuer) 
         wait_until(lambda: any(each.compacted == int(revision) for each in stream.take()))
 
 
+@pytest.mark.slow
 def test_the_gateway_refuses_what_we_need(with_users: EtcdCluster, issuer: Issuer) -> None:
     """This is the reason for the second protocol."""
     files = issuer.issue(common_name="app")
@@ -219,6 +221,7 @@ def test_a_password_replaces_the_common_name(
             gateway.watch(spelled("/other/"), spelled("/other0"), 1)
 
 
+@pytest.mark.slow
 def test_a_refusal_says_where_the_user_comes_from(with_users: EtcdCluster, issuer: Issuer) -> None:
     with (
         gateway_of(with_users, **issuer.client(None)) as gateway,

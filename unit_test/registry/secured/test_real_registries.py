@@ -160,6 +160,7 @@ def test_the_command_lists_and_calls(
         assert service in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("registry", ["etcd"], indirect=True)
 def test_the_command_registers(registry: Secured, issuer: Issuer, tmp_path: Path) -> None:
     target, service = with_options(registry.target, **issuer.client()), new_service()

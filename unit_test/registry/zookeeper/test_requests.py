@@ -70,6 +70,7 @@ def test_refusals_have_a_reason(
             shared.sync("/x")
 
 
+@pytest.mark.slow
 def test_an_unanswered_request_replaces_the_session(
     zookeeper: ZooKeeperCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -91,6 +91,7 @@ def test_a_refused_connection_is_unavailable_and_the_call_goes_elsewhere(closed,
         assert [client.proxy(Stock).count() for _ in range(4)] == [3] * 4
 
 
+@pytest.mark.slow
 def test_long_waits_and_long_messages_pass_beside_each_other():
     async def main(address):
         async with aio.RpcClient(address, timeout_s=WAIT_S) as client:
