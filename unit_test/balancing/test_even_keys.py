@@ -103,6 +103,7 @@ def test_a_key_probes_its_owner():
     assert [balancer._pick_(now_s, b"key").port for now_s in (0.0, 1.0, 1.0)] == [2, 1, 2]
 
 
+@pytest.mark.slow
 def test_reported_loads_move_no_keys():
     first, second = servers([1, 1])
     loaded = made([replace(first, load=1.0), second], name="vnode")

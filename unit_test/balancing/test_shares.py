@@ -53,6 +53,7 @@ def test_shares_that_do_not_add_up(endpoints, expected):
     assert percents(made(*endpoints)) == expected
 
 
+@pytest.mark.slow
 def test_preferred_tags_count_first():
     near = replace(A, tags=("near",))
     assert percents(made(near, B, canary(5), prefer=("near",))) == {"a": 100}

@@ -88,6 +88,7 @@ def test_an_array_may_change_after_its_call_has_timed_out(world, site, arrays):
     assert arrays.sums == [len(array)]
 
 
+@pytest.mark.slow
 def test_another_thread_may_change_an_array_that_is_not_borrowed(world, site, arrays):
     world.link(site.served.address).bytes_per_s = 4 * MIB
     client = site.client()
@@ -128,6 +129,7 @@ def test_a_result_may_change_once_its_handler_has_returned(world, site, arrays):
     assert [set(each) for each in asyncio.run(main())] == [{2}, {3}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hint", "text", "expected"),
     [

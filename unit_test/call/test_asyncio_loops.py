@@ -221,6 +221,7 @@ def test_closed_loops_leave_no_descriptor(site, desk, run, in_flight):
     assert not [each for each in leaked_files(before) if "socket" in each]
 
 
+@pytest.mark.slow
 def test_a_loop_goes_on_with_a_new_connection(site, desk, run):
     """The new socket may get the number of the old one, which the loop has watched."""
 

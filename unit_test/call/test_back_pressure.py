@@ -109,6 +109,7 @@ def filled(world, site, method, count=8):
     return client, replies
 
 
+@pytest.mark.slow
 def test_other_methods_go_on_beside_a_burst(world, site, files, link):
     client, replies = filled(world, site, "worker")
     with world.takes(0.2, within_s=0.2):
@@ -331,6 +332,7 @@ def test_blocking_calls_wait_for_room(world, site, link, hedge_after_s):
         assert list(sizes) == [len(PART)] * 8
 
 
+@pytest.mark.slow
 def test_awaited_calls_wait_for_room_from_the_dial_on(site, link):
     client = site.async_client(timeout_s=100, retries_max=0, **SMALL_ROOM)
 

@@ -64,6 +64,7 @@ def test_an_offer_of_several_streams_is_refused(offer):
     assert "several streams" in served.reply.error_text
 
 
+@pytest.mark.slow
 def test_a_server_takes_a_window_of_16_mib(offer):
     served = offer(OFFER)
     served.peer.send(frame(b"STRM", DATA, BLOCK) * 256 + frame(b"STRM", "0800 1000 1802"))
@@ -104,6 +105,7 @@ def test_an_upload_goes_on_without_the_first_feedback():
             stream.send(BLOCK, 0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["stalls", "dies", "resets"])
 def test_a_closing_client_raises_for_an_unconfirmed_end(server):
     with brpc_server() as (client, stream, sock):

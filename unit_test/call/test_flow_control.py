@@ -46,6 +46,7 @@ def test_a_handler_waits_for_its_reader_while_other_calls_go_on(world, site, han
                 read(call, 1)
 
 
+@pytest.mark.slow
 def test_a_client_waits_for_a_handler_that_does_not_read(world, site, wire):
     def blocks():
         for _ in range(50):
@@ -241,6 +242,7 @@ def test_the_connections_of_a_server_share_a_budget_and_give_it_back(world, site
     assert budget.free_bytes == 2 * MIB
 
 
+@pytest.mark.slow
 def test_stopped_uploads_leave_room_for_calls(world, site):
     class Deaf(AsyncKinds):
         async def up(self, requests):
@@ -272,6 +274,7 @@ def test_calls_on_a_used_connection_take_one_round_trip(world, site, handler, tl
         assert [each.value for each in stub.Both([message(b"x")])] == [b"x"]
 
 
+@pytest.mark.slow
 def test_a_list_starts_at_once_through_proxies_and_asyncio(world, site):
     @service
     class Sums:
@@ -296,6 +299,7 @@ def test_a_list_starts_at_once_through_proxies_and_asyncio(world, site):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_a_channel_of_grpcio_s_interface_sends_any_iterator_at_once(world, site, handler, wire):
     world.link(site.served.address).delay_s = 0.25
     with libevrpc.grpc.insecure_channel(site.served.address, wire=wire) as channel:

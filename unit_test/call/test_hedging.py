@@ -129,6 +129,7 @@ def test_a_cancellation_ends_both_tries(world, client_of):
     assert [each.ends for each in replicas] == [[("cancelled", 2)]] * 2
 
 
+@pytest.mark.slow
 def test_a_tenth_of_the_calls_and_one_more_may_be_hedged(world, client_of):
     with client_of(Replica(world, 3), Replica(world, 0)) as client:
         futures = [client.future("Replica.ask", idempotent=True) for _ in range(55)]

@@ -117,6 +117,7 @@ def test_a_request_carries_the_time_that_is_left(world, site, pages, kind, paddi
     assert left_s == pytest.approx(7, abs=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc"])
 def test_under_overload_the_places_go_to_calls_that_have_time_left(site, pages):
     async def fetch_later(number):

@@ -71,6 +71,7 @@ def repeating(times):
     return repeat
 
 
+@pytest.mark.slow
 def test_a_refused_call_is_repeated_with_a_new_token(call_through, vault):
     assert call_through(refreshing("fresh")) == 2
     assert vault.tokens == ["expired", "fresh"]
@@ -168,6 +169,7 @@ def slow(call):
     call.metadata["token"] = "slow"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Down", "Up", "Both", "oneway"])
 def test_only_unary_calls_are_repeated(site, method):
     def arguments():

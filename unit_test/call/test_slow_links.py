@@ -110,6 +110,7 @@ def test_requests_keep_their_order_unless_they_are_eager(world, site, style, eag
     assert files.written == (sizes[::-1] if eager else sizes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc"])
 @pytest.mark.parametrize("greets", [True, False], ids=["libevrpc", "brpc"])
 @pytest.mark.parametrize("has_token", [False, True])
@@ -258,6 +259,7 @@ def test_steady_uploads_in_their_order_outlast_all_time_limits(world, site):
         assert [each.result() for each in uploads] == [MIB // 2] * 2
 
 
+@pytest.mark.slow
 def test_a_steady_download_outlasts_all_time_limits(world, site):
     client = slow_client(world, site, 4 * KIB, idle_timeout_s=20)
     with world.takes(256, within_s=1):
@@ -271,6 +273,7 @@ def test_the_rule_holds_for_other_protocols(world, site):
     assert site.client(timeout_s=1000, codec="msgpack").call("Files.write", bytes(MIB)) == MIB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("token", "answer"), [("t" * 32, b"HTTP/1.1 200"), ("", b"HTTP/1.1 401")])
 @pytest.mark.parametrize("wire", ["prpc"])
 def test_a_steady_http_body_needs_a_token(world, site, token_file, token, answer):
@@ -286,6 +289,7 @@ def test_a_steady_http_body_needs_a_token(world, site, token_file, token, answer
         assert sock.recv(12) == answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bytes_per_s", "settings"), [(KIB, {}), (8 * KIB, {"half_request_timeout_s": 30})]
 )

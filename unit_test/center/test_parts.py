@@ -43,6 +43,7 @@ class Served:
         return pull_response(self.snapshot, "S", True, held)
 
 
+@pytest.mark.slow
 def test_clients_that_skip_any_versions_hold_exactly_the_part():
     rng, served, patches = random.Random(1), Served(), 0
     clients = dict.fromkeys((1.0, 0.4, 0.05), (None, 0))  # by how often they ask

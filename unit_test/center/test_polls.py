@@ -387,6 +387,7 @@ def test_a_leader_that_returns_ends_the_sending_away() -> None:
     assert (of_a.replies.qsize(), of_b.replies.qsize()) == (long_polls.TURN_CLIENTS, 1000)
 
 
+@pytest.mark.slow
 def test_clients_that_keep_returning_are_sent_away_slowly() -> None:
     fleet = Fleet()
     waiting = fleet.wait("A", count=10_000)
@@ -417,6 +418,7 @@ def test_a_center_without_a_leader_sends_new_clients_away_in_turns() -> None:
     assert (early.answer().not_ready, late.answer().not_ready) == (True, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [{"weight": 2.0}, {"epoch": 2}])
 def test_weights_and_epochs_go_out_in_turns_and_servers_at_once(change: dict[str, Any]) -> None:
     fleet, many = Fleet(), 5000

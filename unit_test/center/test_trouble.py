@@ -137,6 +137,7 @@ def test_failures_in_nested_calls_are_listed_only_without_a_cause_below(cluster)
     assert cluster.trouble() == [("B", cause, "stuck")]
 
 
+@pytest.mark.slow
 def test_the_page_is_bounded(cluster):
     for number in range(200):
         cluster.add("Many", {"kind": "stuck"})

@@ -80,6 +80,7 @@ def lines_run_by(work):
     return lines.count("line")
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 @pytest.mark.parametrize("late", [False, True], ids=["started before", "started beside them"])
 def test_an_expiry_costs_the_same_beside_any_number_of_calls(monkeypatch, late):

@@ -112,6 +112,7 @@ def test_a_saved_description_as_shells_write_it(
     assert run("breaking", str(saved), "--against", new).status == 1
 
 
+@pytest.mark.slow
 def test_servers_that_disagree(
     run: Any, serve: Serve, shops: list[Any], tmp_path: Path, capsys: Any
 ) -> None:
@@ -304,6 +305,7 @@ DAMAGED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("content", "words"), DAMAGED, ids=range(len(DAMAGED)))
 def test_a_damaged_file(run: Any, tmp_path: Path, content: bytes, words: str) -> None:
     (tmp_path / "api.json").write_bytes(content)

@@ -248,6 +248,7 @@ def test_no_process_outlives_the_command(folder, number):
     wait_until(lambda: [has_ended(each.pid) for each in children] == [True, True], START_S)
 
 
+@pytest.mark.slow
 def test_imports_are_recorded_however_they_are_made(folder, monkeypatch):
     monkeypatch.syspath_prepend(folder)
     files = ImportedFiles(folder / "record", [str(folder / "absent")])

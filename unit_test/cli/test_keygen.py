@@ -111,6 +111,7 @@ def travel(monkeypatch, days):
     monkeypatch.setattr(certificates, "unix_s", lambda: unix_s() + days * DAY_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("umask", [0, 0o277])
 def test_each_secret_is_private_and_in_one_folder(keygen, umask):
     previous = os.umask(umask)
@@ -162,6 +163,7 @@ def test_centers_may_have_any_address(keygen):
     assert start_config(1).settings.register == ("*=",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "folder", ["/etc/my keys/100%", "/etc/a #b", '/etc/"a" ;b', "C:\\Clés", "~/.config/"]
 )
@@ -388,6 +390,7 @@ def test_no_certificate_outlives_the_authority(cluster, keygen, refuse, monkeypa
     assert trusted == [extended, foreign]
 
 
+@pytest.mark.slow
 def test_a_browser_gets_the_current_certificate(cluster, keygen, run):
     keygen("identity keys/ops --renew --browser")
     printed = run("keygen", "cluster", "keys", "--renew").out

@@ -170,6 +170,7 @@ def test_a_missing_import_names_the_remedy(run, monkeypatch):
     assert run("gen", "b.proto").err.endswith("x y.proto: File not found. Add its root with -I")
 
 
+@pytest.mark.slow
 def test_a_refused_tree_leaves_nothing_behind(run):
     save({"a b.proto": "", "a_b.proto": "", "c d.proto": "oh;\nno;"})
     assert "same module" in run("gen", "-Imy protos", "-oout", "a b.proto", "a_b.proto").err

@@ -89,6 +89,7 @@ def test_it_is_listed_in_etcd(register, etcd):
     follow_a_port(register, f"etcd://{etcd.hosts()}?root=/{uuid.uuid4().hex}")
 
 
+@pytest.mark.slow
 def test_it_is_listed_in_zookeeper(register, zookeeper):
     follow_a_port(register, f"zk://{zookeeper.hosts()}?root=/{uuid.uuid4().hex}")
 
@@ -228,6 +229,7 @@ def test_an_answer_that_never_ends_fails_at_the_time_out(register, registry, cap
         register(meanwhile, address, registry, f"http://{address}", "--timeout", "1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "text"),
     [

@@ -263,6 +263,7 @@ def test_a_slow_collector_does_not_make_a_child_unreachable(start, tmp_path):
     assert (found["server_ready",], found["server_calls_total", "pid", "Work"]) == (1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "edition", "has_init", "name"),
     [

@@ -60,6 +60,7 @@ def test_the_map_of_another_target_and_damaged_files_are_ignored(run, stored, tm
     assert "service Stock is not in" in run("call", f"{target},{old.address}", "Stock.who").err
 
 
+@pytest.mark.slow
 def test_an_old_address_with_another_service_shows_the_cause(run, stored):
     center, target, old = stored
     address = old.address

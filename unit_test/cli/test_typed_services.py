@@ -110,6 +110,7 @@ def test_call_sends_json_by_the_annotations(run, address):
     assert (wrong.status, "tree.colour: Expected `str`" in wrong.err) == (1, True)
 
 
+@pytest.mark.slow
 def test_call_prints_each_response_on_a_line(run, address):
     done = run("call", address, "Orders.each", "-d", "[2]")
     assert [json.loads(each)["count"] for each in done.out.splitlines()] == [0, 1]

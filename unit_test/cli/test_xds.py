@@ -57,6 +57,7 @@ def center():
         yield server.address.rpartition(":")[2], answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "listed", "wanted"),
     [

@@ -104,6 +104,7 @@ def test_the_first_error_ends_the_others(foos: dict[str, Foo], wire: str) -> Non
     assert not first.release.is_set()
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 @wires
 def test_each_server_has_its_own_result(foos: dict[str, Foo], wire: str) -> None:
@@ -158,6 +159,7 @@ def test_with_few_calls_at_once_every_server_is_called(
     assert all(found[address].code is StatusCode.UNAVAILABLE for address in dead)
 
 
+@pytest.mark.slow
 def test_many_that_fail_at_once_need_no_stack(monkeypatch: pytest.MonkeyPatch) -> None:
     target = "list://" + ",".join(f"127.255.{n // 250}.{n % 250 + 1}:9" for n in range(3000))
     with RpcClient(target) as client:

@@ -122,6 +122,7 @@ def test_a_cached_server_that_still_runs_is_called_without_the_center(
             assert way(client) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.virtual
 @ways
 @pytest.mark.parametrize("ready", [True, False], ids=["silent", "leaderless"])

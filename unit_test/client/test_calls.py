@@ -266,6 +266,7 @@ def test_closed_client_fails_its_calls_and_refuses_new_ones(serving: Serving) ->
         echo(request("x"))
 
 
+@pytest.mark.slow
 def test_many_threads_share_one_client(serving: Serving) -> None:
     echo = serving.echo()
     wrong: list[str] = []

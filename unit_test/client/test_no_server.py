@@ -100,6 +100,7 @@ def test_a_refused_connection_is_reported_with_the_registrys_error(
     )
 
 
+@pytest.mark.slow
 @ways
 @pytest.mark.parametrize("shown", ["", "another-token-that-is-wrong-0123456789"])
 def test_a_center_that_requires_a_token_is_named_in_the_error(

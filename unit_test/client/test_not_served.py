@@ -135,6 +135,7 @@ def test_a_handler_that_passes_the_error_on_is_not_repeated(connect, servers, ke
     assert sum(each.runs for each in shops) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("idempotent", [False, True])
 def test_an_error_without_the_mark_repeats_only_idempotent_calls(
     connect, servers, keep, idempotent
@@ -166,6 +167,7 @@ def test_an_avoided_server_is_tried_when_the_others_are_down(connect, servers, g
     assert error is None if gained else error.code is StatusCode.UNAVAILABLE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "retries"), [(BUY, 1), ("Other.absent", 1)])
 def test_what_no_server_has_is_unimplemented(connect, keep, method, retries):
     client, controller = connect(keep(serve(Other())), keep(serve(Other()))), ClientController()

@@ -185,6 +185,7 @@ TABLE = {
 # fmt: on
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TABLE)
 def test_the_first_rule_that_allows_a_try_decides(name):
     failed, history, allowed, (action, delay_s, takes, changes) = TABLE[name]

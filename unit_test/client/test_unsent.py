@@ -104,6 +104,7 @@ def test_a_request_that_was_refused_whole_is_sent_again(
     assert served.calls() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", WIRES)
 def test_its_retries_are_bounded_as_those_of_others(refusals: list[str], wire: str) -> None:
     served = OneServer(wire)

@@ -77,6 +77,7 @@ def test_endpoints_are_reused_in_any_seat():
     assert known.update([B]) == (before[1],)
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 1030), min_size=1, max_size=4), st.integers(0, 1030))
 def test_owners_are_checked_as_one_by_one(owners, members):
     packed = struct.pack(f"<{len(owners)}H", *owners)

@@ -212,6 +212,7 @@ def test_places_are_an_owner_and_two_successors_whatever_the_order() -> None:
     assert min(owners.values()) > 50
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(
     st.lists(

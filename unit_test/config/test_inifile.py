@@ -126,6 +126,7 @@ def test_a_file_that_is_no_text_is_one_line(tmp_path: Path) -> None:
         read_ini(path)
 
 
+@pytest.mark.slow
 @given(st.text())
 def test_any_text_is_sections_or_a_config_error(text: str) -> None:
     with suppress(ConfigError):

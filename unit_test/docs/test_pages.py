@@ -79,6 +79,7 @@ def test_no_program_of_a_page_escapes_these_tests():
                 assert started or imported, f"{page} never runs {block.file_name}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("block", "complaint"),
     [

@@ -53,6 +53,7 @@ def test_standard_streams_are_read() -> None:
     assert zlib.decompress(compress(3, b"hello")) == b"hello"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PACKED)
 @pytest.mark.parametrize("size", [256 * 1024 - 1, 256 * 1024, 256 * 1024 + 1, 3 * MIB])
 def test_sizes_about_a_step_come_back_whole(kind: int, size: int) -> None:

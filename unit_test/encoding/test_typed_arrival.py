@@ -346,6 +346,7 @@ class Node(BaseModel, arbitrary_types_allowed=True):
     key: SecretStr | None = Field(None, exclude=True)
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     "local",

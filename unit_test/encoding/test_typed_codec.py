@@ -230,6 +230,7 @@ def test_fields_that_are_not_sent_count_as_values(hint, make, kind):
     assert "more than 200000 bytes" in refusal(hint, make(50), kind, 200_000)
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     ("changed", "words"),

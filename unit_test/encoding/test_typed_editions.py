@@ -256,6 +256,7 @@ def test_a_stated_default_shows_nothing_and_ignores_what_varies():
     assert crossed(own, model(), own(amount=5)).model_fields_set == {"amount"}
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
 @pytest.mark.parametrize("hint", [float, Decimal])
@@ -506,6 +507,7 @@ class Account:
     password: str = Field("", exclude=True)
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     "place", [each for each in PLACES if each not in ("default instance", "factory")]

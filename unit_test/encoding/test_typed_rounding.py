@@ -89,6 +89,7 @@ def test_a_value_that_changes_only_by_rounding_is_sent(hint, change, make, kind)
         assert rounded  # else this case would pass without any tolerance
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["f2", "f4", "f8", "c8"])
 def test_an_array_has_the_tolerance_of_its_dtype(dtype):
     _, unit = changing(np.ndarray, lambda x: x / np.linalg.norm(x))

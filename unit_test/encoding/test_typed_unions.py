@@ -319,6 +319,7 @@ def test_an_array_in_a_union_is_writable(kind):
         passed(np.ndarray | Part, object(), kind)
 
 
+@pytest.mark.slow
 @BOTH
 def test_an_error_deep_in_a_recursive_union_is_found_at_once(kind):
     data = {"data": 5}

@@ -120,6 +120,7 @@ def test_json_is_counted_exactly_and_never_too_low_in_any_pieces_or_encoding(
     check_json_count_is_never_too_low(value, piece, encoding)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "bomb",
     [

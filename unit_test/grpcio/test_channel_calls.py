@@ -56,6 +56,7 @@ def broken(*_):
     raise OSError("as planned")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", [None, grpc.Compression.Gzip, grpc.Compression.Deflate])
 def test_four_kinds(channel, compression):
     long = bytes(300_000)

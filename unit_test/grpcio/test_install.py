@@ -775,6 +775,7 @@ def test_calls_without_a_channel_of_their_own_are_served(run):
     assert (words[:2], set(words[2:])) == (["echo", "echo"], {"libevrpc"})
 
 
+@pytest.mark.slow
 def test_the_stand_in_alone_finds_no_grpcio_or_another_package(run, tmp_path):
     (tmp_path / "agent").mkdir()
     (tmp_path / "agent/sitecustomize.py").touch()  # it hides ours, and runs no other

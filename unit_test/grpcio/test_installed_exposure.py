@@ -162,6 +162,7 @@ def test_a_port_of_edition_0_4_answers_only_grpc(start, aio, caplog):
     assert not warnings(caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edition", ["0.2", "0.3"])
 def test_a_port_of_an_older_edition_answers_everything(start, edition):
     assert answered(start(edition)) == ALL_WIRES | MONITORS | DOCS
@@ -224,6 +225,7 @@ def test_no_plain_request_passes_a_port_for_commands(start):
             assert b"only commands" in sock.recv(65536)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "path", ["/shop.Shop/Buy", f"/{SERVICE}/Buy", "/Health/Check", "/evrpc.Internal/Ping"]
 )

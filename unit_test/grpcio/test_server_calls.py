@@ -248,6 +248,7 @@ def test_interceptors_run_in_their_order_and_share_context_variables(site):
     assert site.status(method="/t.T/Other", metadata=[("key", "3")])[0] == "UNIMPLEMENTED"
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.parametrize("other", KINDS)
 def test_an_interceptor_may_return_a_handler_of_another_kind(site, other):

@@ -334,6 +334,7 @@ def test_mistakes_with_tls_are_named(site):
     assert (code, "needs TLS" in text) == ("UNAVAILABLE", True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("secured", [False, True])
 def test_credentials_beside_a_center(site, tmp_path, secured):
     (tmp_path / "ca").write_bytes(ONE.root)

@@ -32,6 +32,7 @@ def port_of(server):
     return int(server.address.rpartition(":")[2])
 
 
+@pytest.mark.slow
 def test_a_module_is_created_overloaded_deleted_and_created_again(site):
     agent = site.agent(reporter=site.reporter().address, report_s=3600)
     client = site.client(agent)
@@ -194,6 +195,7 @@ def test_a_failing_server_gets_only_probes_from_every_client(site, monkeypatch):
     assert shares[1::2] == [10, 30]
 
 
+@pytest.mark.slow
 def test_calls_to_a_single_server_are_reported_too(site):
     (host,) = start_hosts(site, 1)
     host.failing = True

@@ -52,6 +52,7 @@ def test_the_first_load_is_not_pushed_to_agents_that_have_it(site, monkeypatch):
     assert peer.next_ports() == [1]
 
 
+@pytest.mark.slow
 def test_absurd_rows_are_counted_once_and_never_served(each_site, caplog, capsys):
     rows = [f"1, 1, {LOCAL}, 0", f"1, 1, {LOCAL}, 65537", "1, 1, 0, 1", f"1, 1, {2**32 - 1}, 1"]
     rows += [f"{2**31}, 1, {LOCAL}, 1"]
@@ -118,6 +119,7 @@ def test_servers_join_through_centers(site, tmp_path):
         join_and_leave(site, cluster.target(), 1)
 
 
+@pytest.mark.slow
 def test_servers_join_through_zookeeper(site, zookeeper):
     join_and_leave(site, f"zk://{zookeeper.hosts()}?root=/lars", 2)
 

@@ -63,6 +63,7 @@ def post(connection, **headers):
         return connection.getresponse().read().decode()
 
 
+@pytest.mark.slow
 def test_every_protocol(rpc_serve, pem):
     served = rpc_serve(Who(), Kinds(), tls_cert_file=pem(), tls_ca_file=pem.ca)
     for wire in ("prpc", "tinyrpc", "tinyrpc-http"):

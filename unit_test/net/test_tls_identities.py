@@ -135,6 +135,7 @@ def test_a_center_trusts_itself(pem, tmp_path, caplog, monkeypatch, own, clients
     assert any("for its list" in each and "tls_ca_file" in each for each in caplog.messages)
 
 
+@pytest.mark.slow
 def test_the_command_line_obeys_registry_tls(pem, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("LIBEVRPC_CLIENT_REGISTRY_TLS", "required")
     with center(tmp_path) as node:
@@ -142,6 +143,7 @@ def test_the_command_line_obeys_registry_tls(pem, tmp_path, monkeypatch, capsys)
     assert "TLS" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_one_config_serves_centers_and_an_admins_commands(rpc_serve, pem, tmp_path):
     secured = {"tls_cert_file": pem("api.test"), "tls_ca_file": pem(), "admins": "ops.test"}
     lines = f"tls_server_name = api.test\ntls_ca_file = {pem()}\ntls_cert_file = {pem('ops.test')}"

@@ -28,6 +28,7 @@ def test_threads_cut_the_parts_of_one_message():
     assert set(on_threads(first_bytes, STEPS)) == {b"bc"}
 
 
+@pytest.mark.slow
 def test_threads_begin_long_messages_on_different_connections():
     places = on_threads(lambda _: place_in(new_buffer(2 * SHARED_BYTES_MIN, False), 1), STEPS)
     assert set(places) == {None}

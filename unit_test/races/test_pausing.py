@@ -59,6 +59,7 @@ def test_the_exception_of_an_action_fails_the_test(race):
         explore(race, "items.append(1)\nitems.pop()", "items.clear()")
 
 
+@pytest.mark.slow
 def test_a_thread_that_spins_fails_the_test(race):
     with pytest.raises(AssertionError, match="spins"):
         explore(race, "while not items:\n len(items)")

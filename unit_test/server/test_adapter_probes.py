@@ -37,6 +37,7 @@ def test_each_protocol_recognizes_its_own_messages_alone(name: str) -> None:
             assert willing(stream[:size]) >= owner
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.binary(min_size=4, max_size=PROBE_BYTES_MAX))
 def test_no_bytes_are_recognized_by_two_protocols(head: bytes) -> None:

@@ -174,6 +174,7 @@ class Front:
             raise RpcError(StatusCode.ABORTED, f"{type(error)} {error}") from error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["passes_on", "quotes"])
 def test_a_handler_cannot_pass_on_the_text_of_another_caller(kind, caplog, method):
     service = model(kind, as_numbers)

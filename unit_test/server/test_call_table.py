@@ -49,6 +49,7 @@ class Board:
         return 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["expiry", "cancel"])
 def test_the_end_of_one_call_does_not_look_at_the_others(monkeypatch, end):
     waiting, looks = 500, []

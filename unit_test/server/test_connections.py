@@ -86,6 +86,7 @@ def test_dropped_frames_are_counted_not_listed(
     assert "count=999 " in told[1]
 
 
+@pytest.mark.slow
 def test_slow_reader_whose_pings_we_do_not_read_is_alive(serve: Callable[..., Serving]) -> None:
     serving = serve(client_timeout_s=0.4, unsent_pause_bytes=1 << 16)
     raw = serving.raw()

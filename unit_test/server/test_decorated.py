@@ -86,6 +86,7 @@ def test_methods_of_objects(decorator, typed):
         assert list(served.client.stream("Sums.count", end=2)) == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decorator", [*DECORATORS, functools.singledispatchmethod])
 def test_protobuf_handlers(decorator):
     class Health(libevrpc.service_base(HEALTH)):

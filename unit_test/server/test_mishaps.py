@@ -185,6 +185,7 @@ def test_first_inline_replies_leave_while_later_calls_run() -> None:
         raw.close()
 
 
+@pytest.mark.slow
 def test_amplified_inline_replies_are_bounded() -> None:
     go = threading.Event()
 

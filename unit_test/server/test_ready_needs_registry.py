@@ -115,6 +115,7 @@ def test_an_accepted_report_is_not_enough(center, serve, proof):
     wait_until(lambda: readiness(server.address) == READY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["ready_check", "set_ready"])
 def test_only_the_registration_of_a_ready_server_counts(center, stack, way):
     """Centers also list a server that is not ready, but without its services."""

@@ -150,6 +150,7 @@ def test_a_failed_handshake_hardly_delays_a_stop(world, rpc_serve, files):
         served.server.stop(WAIT_S)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("silent_s", "drain_s", "takes_s"), [(0, WAIT_S, ROUND_TRIP_S), (0, 0.5, 0.5), (2, WAIT_S, 0)]
 )

@@ -17,6 +17,7 @@ ENTRY = "::: kiosk.Item\n"
 UNDOCUMENTED = "kiosk.Item: no docstring"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "page", "fault"),
     [

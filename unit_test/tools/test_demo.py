@@ -142,6 +142,7 @@ def test_a_successful_run_has_no_failure() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("findings", "counts", "violations", "said"),
     [

@@ -34,6 +34,7 @@ def test_what_exists_passes(text: str) -> None:
     assert faults(text) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "fault"),
     [
@@ -68,6 +69,7 @@ def test_generated_files_are_up_to_date_and_follow_the_settings(monkeypatch) -> 
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("instead", "named"),
     [("", "workers"), ('"workers", "workers",', "workers"), ('"workers", "wokers",', "wokers")],

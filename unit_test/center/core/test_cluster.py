@@ -32,6 +32,7 @@ def others(pump: Pump, *but: int) -> list[int]:
 # Elections
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 2, 3, 4, 5, 7])
 def test_a_new_cluster_has_one_leader_and_a_committed_map(count: int) -> None:
     pump = Pump(count)
@@ -329,6 +330,7 @@ def test_a_center_whose_disk_fails_never_acknowledges_and_recovers_when_it_works
     assert any("writes again" in line for line in pump.hosts[1].logs)
 
 
+@pytest.mark.slow
 def test_a_candidate_whose_disk_fails_gives_up_and_keeps_trying() -> None:
     pump = Pump(3)
     for host in pump.hosts.values():

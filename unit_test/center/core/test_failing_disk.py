@@ -215,6 +215,7 @@ def test_a_single_center_leads_again_by_itself() -> None:
     pump.run_until(lambda: pump.leaders() == [1], limit_s=1.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged", [False, True])
 def test_a_tested_disk_does_not_count_as_state(damaged: bool) -> None:
     pump = started()

@@ -69,6 +69,7 @@ def test_a_leader_that_is_asked_goes_on_above_what_clients_hold(count: int) -> N
     assert len(logged(pump)) == 1
 
 
+@pytest.mark.slow
 def test_a_follower_informs_its_leader_of_newer_maps() -> None:
     pump, held = restored()
     leader = pump.leader()
@@ -100,6 +101,7 @@ def test_of_many_clients_the_newest_map_counts() -> None:
     pump.run_until(lambda: pump.settled() and pump.map_of(1).stamp == (epoch + 4, version + 8))
 
 
+@pytest.mark.slow
 @pytest.mark.untraced
 def test_a_client_that_is_later_is_answered_in_seconds_and_not_at_once() -> None:
     pump, (epoch, version) = restored()

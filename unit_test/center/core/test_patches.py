@@ -76,6 +76,7 @@ def test_lost_patches_are_sent_again_while_the_leader_has_them(kept, repair, mon
     assert cluster.seen == [repair]
 
 
+@pytest.mark.slow
 def test_a_follower_catches_up_while_changes_continue():
     cluster = Cluster()
     cluster.hosts[1].disk_s = 0.2
@@ -140,6 +141,7 @@ def test_a_burst_of_registrations_takes_few_messages():
     assert (len(cluster.map_of(1).servers), cluster.seen.count(Forward)) == (200, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", [1, LEADER])
 def test_a_large_fleet_has_time_to_move_after_a_center_is_killed(killed, monkeypatch):
     monkeypatch.setattr(patience, "RETURNS_PER_S", 1)

@@ -190,6 +190,7 @@ def test_a_candidate_whose_disk_hangs_gives_way() -> None:
     assert pump.leader() != 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "hung", "killed"), [(1, 0, 0), (3, 2, 0), (3, 1, 0), (3, 0, 1)])
 def test_a_leader_with_a_hung_disk_stays_if_no_quorum_can_do_better(count, hung, killed) -> None:
     pump = started(count)
@@ -238,6 +239,7 @@ def keeps_silent_server(pump: Pump, span_s: float) -> bool:
     return report(2).address in addresses(pump, pump.leader())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "kept_s", "gone_s"),
     [("restart", 4.0, 5.0), ("pause", 3.0, 4.5), ("follower", 3.0, 4.5), ("failover", 1.2, 1.8)],

@@ -48,6 +48,7 @@ def test_ours_sizes(staged: Staged, count: int) -> None:
     play.leaderships()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["outward", "inward"])
 def test_ours_a_leader_is_half_deaf(staged: Staged, way: str) -> None:
     """Nothing leaves it, or nothing reaches it; its claim ends before another one leads."""

@@ -126,6 +126,7 @@ def test_f25_a_center_whose_list_lacks_the_leader(staged: Staged) -> None:
     assert (play.leader(), play.stamp(leader), len(play.leaderships())) == (leader, stamp, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quorum", [True, False])
 def test_f26_a_voter_changes_its_mind(staged: Staged, quorum: bool) -> None:
     play = staged(5)

@@ -66,6 +66,7 @@ def test_the_list_changes(scenario: Scenario) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_change_under_way_is_completed_after_the_faults() -> None:
     scenario = Scenario(
         1, 5, safety_s=1.2, faults=(ListChange(1.0, (1, 2, 3), DOWN_S), Crash(1.1, Target(2), 3.0))
@@ -85,6 +86,7 @@ def test_a_vote_for_a_center_that_was_stopped_is_given_up() -> None:
     assert outcome.violation is None
 
 
+@pytest.mark.slow
 def test_a_removed_center_that_returns_is_ignored() -> None:
     outcome, lines = lines_of(changed(5, (3, 4, 5), return_s=0.2))
     assert outcome.violation is None
@@ -93,6 +95,7 @@ def test_a_removed_center_that_returns_is_ignored() -> None:
     assert sum("has another centers list" in line for line in lines) > 0
 
 
+@pytest.mark.slow
 def test_a_removed_center_is_ignored_until_it_is_in_the_list_again() -> None:
     whole = changed(5, (1, 2, 3), (1, 2, 3, 4, 5), return_s=0.1)
     outcome, lines = lines_of(whole)
@@ -121,6 +124,7 @@ def test_a_center_refuses_its_old_data_folder_until_it_is_emptied() -> None:
     assert any("is done: the list is 1 2 3 4 5, generation 3" in line for line in lines)
 
 
+@pytest.mark.slow
 def test_an_outdated_list_is_refused() -> None:
     old = OldList(5.0, 1.0, (1, 2), DOWN_S)
     whole = changed(3, (1, 2, 3, 4, 5))
@@ -153,6 +157,7 @@ def test_a_change_that_keeps_too_few_centers_is_not_allowed() -> None:
     assert any("too few of 1 2 3, generation 1 would stay" in line for line in lines)
 
 
+@pytest.mark.slow
 def test_clients_learn_of_a_new_center_before_the_last_old_one_is_removed() -> None:
     # the last change waits until every client has asked again
     scenario = changed(3, (2, 3, 4), (3, 4, 5), (4, 5, 6))

@@ -67,6 +67,7 @@ def test_a_seed_that_once_failed(seed: int) -> None:
     assert play_seed(seed).violation is None
 
 
+@pytest.mark.slow
 def test_a_seed_always_gives_the_same_trace() -> None:
     traces = [Trace(), Trace()]
     for trace in traces:

@@ -147,6 +147,7 @@ def test_a_center_without_a_leader_still_shows_its_pages_to_browsers(start):
         assert b"libevrpc_center_xds_streams 0" in link.getresponse().read()
 
 
+@pytest.mark.slow
 def test_xds_is_off_by_default(start, caplog):
     site = start(xds=False, tls="optional")
     site.serve()

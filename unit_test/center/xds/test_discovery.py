@@ -386,6 +386,7 @@ def tight(monkeypatch):
     monkeypatch.setattr(backlog, "UNREAD_S", 3600.0)
 
 
+@pytest.mark.slow
 def test_at_the_limit_of_memory_long_responses_wait_and_short_ones_pass(center, tight, sizes):
     readers = [subscribed(center, "a", window_bytes=4096) for _ in range(8)]
     others = {f"s{each}": [ONE] for each in range(service.OWN_NAMES)} | {"long": many(200)}
@@ -402,6 +403,7 @@ def test_at_the_limit_of_memory_long_responses_wait_and_short_ones_pass(center, 
     assert [len(next_list(each, "a")["a"]) for each in readers] == [1000] * 8
 
 
+@pytest.mark.slow
 def test_the_shortest_responses_are_resumed_first_and_none_of_an_ended_stream(center, tight, sizes):
     center.publish(a=[ONE], b=[TWO], c=[TWO])
     stalled = [subscribed(center, "a", window_bytes=4096) for _ in range(8)]
@@ -422,6 +424,7 @@ def test_the_shortest_responses_are_resumed_first_and_none_of_an_ended_stream(ce
     assert sum(size > 40_000 for size in sizes) == 7
 
 
+@pytest.mark.slow
 def test_a_client_that_does_not_read_is_closed_only_if_others_wait(center, tight, monkeypatch):
     def count_all(self, now_s):
         reports.extend(stalled := usual(self, now_s))
@@ -441,6 +444,7 @@ def test_a_client_that_does_not_read_is_closed_only_if_others_wait(center, tight
         stalled.receive()
 
 
+@pytest.mark.slow
 def test_what_the_kernel_takes_at_once_makes_no_stream_wait(start, tight, monkeypatch):
     monkeypatch.setattr(service, "TICK_S", 3600.0)  # a stream that waits is never resumed
     monkeypatch.setattr(service, "BATCH_STREAMS", 4)

@@ -66,6 +66,7 @@ EXCHANGES = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @EXCHANGES
 @pytest.mark.parametrize("aio", [False, True], ids=["plain", "async"])
 def test_metadata_at_a_server(method, observe, aio):

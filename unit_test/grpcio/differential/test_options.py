@@ -152,6 +152,7 @@ def through(library, proxy, target, options, **config):
         return outcome(channel, b"abc"), proxy.requests[:1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "user", "config", "asked"),
     [

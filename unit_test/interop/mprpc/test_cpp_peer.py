@@ -29,8 +29,9 @@ from unit_test.support.services import require
 BUILD_S = 240.0
 pytestmark = [
     pytest.mark.live,
-    pytest.mark.timeout(BUILD_S + 60.0),
-]  # the first one build, pytest.mark.slow]
+    pytest.mark.slow,
+    pytest.mark.timeout(BUILD_S + 60.0),  # the first test builds the peer
+]
 
 HERE = Path(__file__).resolve().parent
 HEADERS = {
@@ -125,6 +126,7 @@ def test_our_server_is_called_by_the_cpp_consumer(consume: Consume, registry: st
     assert "is not exist!" in consume(user, "Login")
 
 
+@pytest.mark.slow
 def test_a_method_that_has_gone_is_a_failed_recv(
     consume: Consume, registry: str, zookeeper: ZooKeeperCluster
 ) -> None:
@@ -196,6 +198,7 @@ def test_what_goes_wrong_there_is_named_here(provider: str, name: str, step: str
     assert failed(provider, name, timeout_s).startswith(step)
 
 
+@pytest.mark.slow
 def test_a_path_that_is_not_there_is_named(registry: str, tmp_path: Path) -> None:
     target = f"zk://{registry}?layout=mprpc"
     said = failed(target, "anybody", 3.0, state_dir=str(tmp_path))  # else it remembers some

@@ -116,6 +116,7 @@ def test_errors_metadata_deadline_cancel(start):
             stub.One(message(), controller=controller)
 
 
+@pytest.mark.slow
 def test_calls_are_balanced_and_avoid_a_stopped_server(start, tmp_path):
     services = Kinds(), Kinds()
     (first, stop), (second, _) = map(start, services)

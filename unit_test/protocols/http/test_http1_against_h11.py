@@ -13,6 +13,8 @@ import pytest
 from libevrpc.protocols.http.http1 import HttpConnection
 from libevrpc.protocols.http.messages import HttpLimits, HttpReply, HttpRequest
 
+pytestmark = pytest.mark.slow
+
 CASES = 5000
 HEADERS = [
     b"Accept: */*",
@@ -114,7 +116,6 @@ def test_valid_requests_are_read_as_h11_reads_them() -> None:
         assert ours(data, random) == theirs(data) is not None, data
 
 
-@pytest.mark.slow
 def test_a_damaged_request_is_refused_or_read_as_h11_reads_it() -> None:
     """We refuse more than h11 does: folded lines, control characters, a repeated length."""
     random = Random(2)

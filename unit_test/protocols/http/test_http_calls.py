@@ -429,6 +429,7 @@ def test_a_client_of_brpc_sends_its_token_on_each_connection(
     assert "connection" not in peer(serve()).ask(ECHO_PATH, "{}", shown).headers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/Foo/Nope", "/None/Nope", "/Foo/Sum"])
 @pytest.mark.parametrize("method", ["POST", "GET", "OPTIONS"])
 def test_without_the_token_a_client_does_not_learn_which_methods_exist(

@@ -78,6 +78,7 @@ def wire():
 # -- faults -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "code"),
     [

@@ -227,6 +227,7 @@ def test_a_client_that_closes_delays_no_update_of_the_others(
         leaving.Call("Foo.Sum", Args(1, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("discovery", "path"),
     [

@@ -64,6 +64,7 @@ def caller(port: tuple[RpcServer, Foo]) -> Iterator[Open]:
 EACH = pytest.mark.parametrize("codec", CODECS)
 
 
+@pytest.mark.slow
 @EACH
 def test_calls_are_answered_in_every_codec(caller: Open, codec: str) -> None:
     foo = caller(codec)

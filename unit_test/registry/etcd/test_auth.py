@@ -142,6 +142,7 @@ def announce(session: EtcdAnnounceSession) -> None:
     session.put(replace(SERVER, services=("a.Bar",)))  # one key goes, another one comes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("credentials", "root", "error"),
     [

@@ -34,6 +34,7 @@ MESSAGES = [
 ]
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, len(CREATED + EVENTS + COMPACTED)), max_size=12))
 def test_a_stream_reads_the_same_wherever_it_is_cut(cuts: list[int]) -> None:
     stream = CREATED + EVENTS + COMPACTED

@@ -117,6 +117,7 @@ def test_answers_equal_those_of_the_gateway(without_users: EtcdCluster, issuer: 
             assert answer == structs.replace(wanted, lease_s=answer.lease_s)
 
 
+@pytest.mark.slow
 def test_transactions_change_only_the_keys_of_their_server(
     without_users: EtcdCluster, issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

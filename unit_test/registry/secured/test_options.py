@@ -71,6 +71,7 @@ def test_a_space_in_the_path_of_a_tls_file_has_an_escape() -> None:
         parse_targets("etcd://h:1?tls_ca_file=/a b/ca")
 
 
+@pytest.mark.slow
 def test_the_variables_of_consul_are_defaults_once_tls_is_on(
     issuer: Issuer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

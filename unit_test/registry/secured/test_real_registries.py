@@ -106,6 +106,7 @@ def test_a_server_registers_is_called_and_leaves(registry: Secured, issuer: Issu
         view.until_addresses()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("registry", ["etcd"], indirect=True)
 def test_a_grpcio_style_channel_takes_the_target(registry: Secured, issuer: Issuer) -> None:
     options, service = issuer.client(), new_service()
@@ -207,6 +208,7 @@ def test_a_mistake_is_named_in_the_call_and_in_the_log(
     expect_failure(with_options(registry.target, **options), words, caplog)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_prompt_errors")
 @pytest.mark.parametrize("registry", ["etcd", "zookeeper", "http"], indirect=True)
 def test_the_host_is_checked_and_not_its_address(

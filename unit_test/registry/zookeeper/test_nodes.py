@@ -148,6 +148,7 @@ def test_a_name_with_slashes_is_one_node(zookeeper: ZooKeeperCluster) -> None:
                 assert addresses(session) == ["unix:///run/x.sock"]
 
 
+@pytest.mark.slow
 def test_two_hundred_servers_are_read_once_each(
     zookeeper: ZooKeeperCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

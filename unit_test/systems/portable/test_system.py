@@ -258,6 +258,7 @@ while not closed.wait(0.01):
 """
 
 
+@pytest.mark.slow
 def test_a_child_notices_that_its_inherited_pipe_is_closed(system, pipe):
     program = WATCHER.format(module=type(system).__module__, name=type(system).__name__)
     words = [sys.executable, "-c", program, str(pipe[0])]
