@@ -63,6 +63,7 @@ MACHINE_PATHS = re.compile(r"/(?<![\w.:/]/)(home|root|Users|work|srv|mnt)/\w")
 HOSTS = re.compile(r"https?://([\w-]+(?:\.[\w-]+)*\.[a-z]{2,})\b")
 KNOWN_HOSTS = re.compile(
     r"(.*\.)?(apache\.org|example\.(com|net|org))|docs\.kernel\.org|keepachangelog\.com|semver\.org|www\.w3\.org"
+    r"|server\.libevrpc\.internal"
 )
 TEXT_SUFFIXES = {".py", ".pyi", ".md", ".ini", ".cfg", ".toml", ".proto", ".sh", ".txt", ".example"}
 TEXT_NAMES = {"Makefile", "run"}

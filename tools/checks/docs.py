@@ -44,7 +44,7 @@ FOREIGN_FLAGS = {
     *("--python_out", "--pyi_out", "--grpc_python_out"),  # protoc
     *("--prefix", "--network", "--now"),  # etcdctl, docker, systemctl
     *("--storage", "--web"),  # prometheus
-    "--fail",  # curl
+    *("--fail", "--cacert", "--cert", "--key", "--resolve", "--noproxy"),  # curl
     *("--set", "--reuse-values", "--for"),  # helm, kubectl
 }
 FOREIGN_VARIABLES = {"SERVICE_HOST"}
@@ -121,7 +121,7 @@ def names() -> set[str]:
     """Return every word of the shipped source, and of the tests that contributors' pages name."""
     files = [path for folder in SHIPPED for path in (ROOT / folder).rglob("*.p[yr]*")]
     files += [*ROOT.glob("libevrpc/native/*.c"), ROOT / "unit_test/test_internals.py"]
-    files += ROOT.glob("unit_test/support/virtual/*.py")
+    files += ROOT.glob("unit_test/support/**/*.py")
     return {word for path in files for word in re.findall(r"\w+", path.read_text(errors="ignore"))}
 
 
