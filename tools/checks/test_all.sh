@@ -11,7 +11,7 @@ shift
 # Prints at its end, so that the outputs do not mix.
 run() {
   local folder status=0 niceness=0 oldest_only=() marks='live or virtual or sim'
-  # These compute for long and use only the plain language, so the oldest Python and `make test` suffice.
+  # These compute for long and use only the plain language, so the oldest Python and `make test-full` suffice.
   if "$1" -c 'import sys; sys.exit(sys.version_info < (3, 12))'; then
     oldest_only=(--ignore=unit_test/{balancing,center,cluster,protocols,tools}
       --ignore=unit_test/encoding/{gob,test_typed_plans.py,test_typed_rounding.py,test_values.py})
