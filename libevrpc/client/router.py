@@ -152,9 +152,8 @@ class Router(RouterCore):
         clock: Callable[[], float] | None = None,
     ) -> None:
         clock = clock or monotonic_s
-        balancer._probe_by_calls_ = (
-            False  # a call would wait for a frozen server until its deadline
-        )
+        # A call would wait for a frozen server until its deadline.
+        balancer._probe_by_calls_ = False
         balancer._on_error_ = partial(_log_balancer_error, type(balancer).__name__)
         self.has_endpoints = threading.Event()
         self.registry_answered = threading.Event()
