@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
+from queue import SimpleQueue
 
 STEP_S = 1e-6
 """What each wait adds to the clock, because code may rely on a later time after a wait."""
@@ -34,17 +35,18 @@ def never() -> bool:
 
 @dataclass(eq=False)
 class Waiter:
-    """A thread that waits for a condition. `turn` is released when the thread may run."""
+    """A thread that waits for a condition. `turn` gets an item when the thread may run.
+
+    A lock would do, but without the GIL it yields the core 40 times before its thread sleeps. Beside
+    busy processes, that makes a race thirty times as slow; see `libevrpc.net.wakeups`.
+    """
 
     thread: threading.Thread
     is_ready: Callable[[], object]
     until_s: float
     runs_last: bool = False
     hangs: bool = False
-    turn: threading.Lock = field(default_factory=threading.Lock)
-
-    def __post_init__(self) -> None:
-        self.turn.acquire()
+    turn: SimpleQueue[None] = field(default_factory=SimpleQueue)
 
 
 class Scheduler:
@@ -121,10 +123,10 @@ class Scheduler:
         """Return the remaining threads to real time. Their waits end as if they had timed out."""
         self.closed = True
         while self.waiters:
-            self.waiters.pop().turn.release()
+            self.waiters.pop().turn.put(None)
 
     def _take_turn(self, waiter: Waiter) -> None:
-        waiter.turn.acquire()
+        waiter.turn.get()
         if waiter.thread is not self.test_thread:
             self.wakeups[waiter.thread.name] += 1
         if (ending := self._ending) is not None:  # its last steps must not run beside this thread
@@ -134,7 +136,7 @@ class Scheduler:
     def _pass_turn(self) -> None:
         waiter = self.next_waiter()
         self.waiters.remove(waiter)
-        waiter.turn.release()
+        waiter.turn.put(None)
 
     def next_waiter(self) -> Waiter:
         """Return the thread that runs next, after advancing the clock as far as it needs."""
