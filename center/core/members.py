@@ -182,6 +182,7 @@ class Members:
         self._lag_s = 0.0
         self._late_s = timing.round_s + LATE_SHARE * (timing.expire_s - timing.round_s)
         self._irregular = 0
+        self._longest_gap_s = 0.0
         self._ended: dict[str, tuple[str, float]] = {}
         self._last_departure: Departure | None = None  # of the only server: the map keeps it
         self._full = Throttle(timing.round_s)
@@ -231,6 +232,8 @@ class Members:
             registered = replace(registered, weight=report.weight)
         changed = known.suspect_s is not None or not _same_registration(registered, report)
         if changed or known.from_map or registered.session != report.session:
+            if known.suspect_s is None:
+                self._note_gap(known, now_s)
             self._enter(report, now_s)
         else:
             self._note_life(known, report.load, now_s)
@@ -248,9 +251,13 @@ class Members:
         clock_s = now_s - self._lag_s
         if clock_s - known.reported_s > self._late_s:
             self._irregular += 1
+            self._note_gap(known, now_s)
         known.load = load
         known.reported_s = clock_s
         self._members.move_to_end(known.report.address)
+
+    def _note_gap(self, known: Member, now_s: float) -> None:
+        self._longest_gap_s = max(self._longest_gap_s, now_s - self._lag_s - known.reported_s)
 
     def _enter(self, report: Report, now_s: float) -> None:
         """Add a server, or replace its registration."""
@@ -261,10 +268,14 @@ class Members:
         self._changed[report.address] = None
         self._irregular += 1
 
-    def take_irregular(self) -> int:
-        """Return the number of registrations and late reports since the last call."""
-        count, self._irregular = self._irregular, 0
-        return count
+    def take_irregular(self) -> tuple[int, float]:
+        """Return the number of registrations and late reports since the last call.
+
+        Also return the longest silence that one of them has ended, except those of suspects.
+        """
+        taken = self._irregular, self._longest_gap_s
+        self._irregular, self._longest_gap_s = 0, 0.0
+        return taken
 
     def _remove(self, address: str) -> None:
         del self._members[address]

@@ -24,6 +24,8 @@ RETURNS_PER_S = 1000
 its servers and clients, and a new leader needs all registrations again."""
 OVERLOAD_REPORTS = 300
 """So many new or late servers within one expiry are a sign that centers fall behind in reading."""
+LATENESS_MAX_S = 10.0
+"""Late reports lengthen the grace up to this, which is what the largest fleet gets anyway."""
 
 
 class Patience:
@@ -86,6 +88,7 @@ class Grace:
         self._span_s = 0.0
         self._until_s = -math.inf
         self._irregular = 0
+        self._longest_gap_s = 0.0
         self._counts_until_s = -math.inf
 
     def span_s(self, now_s: float) -> float:
@@ -109,19 +112,23 @@ class Grace:
         if absent_s >= ABSENCE_MIN_S:
             self.allow(min(absent_s, CENTER_BACKOFF.max_s), now_s)
 
-    def note_irregular(self, reports: int, servers: int, now_s: float) -> None:
+    def note_irregular(self, reports: int, gap_s: float, servers: int, now_s: float) -> None:
         """Count the reports of new and of late servers, and allow for a backlog if they are many.
 
         An overloaded center still answers pings while reports wait in its sockets for seconds.
-        Dead servers send nothing, so they never cause this grace.
+        Such a backlog grows gradually, so the grace follows the longest `gap_s` between two reports
+        of a server. Dead servers send nothing, so they never cause this grace.
         """
         if now_s >= self._counts_until_s:
-            self._irregular = 0
+            self._irregular, self._longest_gap_s = 0, 0.0
             self._counts_until_s = now_s + self._timing.expire_s
         self._irregular += reports
+        self._longest_gap_s = max(self._longest_gap_s, gap_s)
         if self._irregular >= OVERLOAD_REPORTS:
             self._irregular = 0
             self.allow_backlog(servers, now_s)
+            if (lateness_s := self._longest_gap_s - self._timing.round_s) > 0.0:
+                self.allow(min(lateness_s, LATENESS_MAX_S), now_s)
 
     def allow_backlog(self, servers: int, now_s: float) -> None:
         """Allow for the time that centers take to catch up with the reports of a large fleet."""

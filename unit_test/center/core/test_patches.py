@@ -176,6 +176,21 @@ def test_a_silent_server_gets_more_time_under_overload(calm_s, gap_s, stays, mon
     assert not is_listed_after(4.0, gap_s, range(1, 5))
 
 
+def test_the_time_for_silent_servers_grows_with_the_backlog_up_to_a_limit(monkeypatch):
+    def all_are_up_after(gap_s):
+        cluster.feed(1, RepeatedReports(tuple(map(report, range(5)))))
+        cluster.run(gap_s)
+        return [each.state for each in cluster.map_of(2).servers] == [ServerState.UP] * 5
+
+    monkeypatch.setattr(patience, "RETURNS_PER_S", 5)
+    monkeypatch.setattr(patience, "OVERLOAD_REPORTS", 4)
+    cluster = Cluster()
+    cluster.register(*range(5), at=1)
+    for gap_s in [1.0] * 20 + [2.0, 4.0, 6.0, 8.0, 10.0, 12.0, 13.5]:
+        assert all_are_up_after(gap_s), gap_s
+    assert not all_are_up_after(15.0)
+
+
 def test_a_new_leader_gets_registrations_without_asking():
     cluster = Cluster()
     cluster.register(1, at=1)
