@@ -15,9 +15,7 @@ import pytest
 from unit_test.support.private_names import Module, foreign_uses
 
 # The first test parses every file, which takes five seconds on an idle machine.
-pytestmark = [pytest.mark.untraced, pytest.mark.timeout(240)]
-
-pytestmark = pytest.mark.slow  # Parsing all files takes several seconds.
+pytestmark = [pytest.mark.slow, pytest.mark.untraced]
 
 ROOT = Path(__file__).resolve().parent.parent
 SHIPPED = ("libevrpc", "center")

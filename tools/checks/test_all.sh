@@ -15,13 +15,12 @@ run() {
   if "$1" -c 'import sys; sys.exit(sys.version_info < (3, 12))'; then
     oldest_only=(--ignore=unit_test/{balancing,center,cluster,protocols,tools}
       --ignore=unit_test/encoding/{gob,test_typed_plans.py,test_typed_rounding.py,test_values.py})
-    marks+=' or hypothesis'
+    marks+=' or hypothesis or slow'
     # The oldest Python has the most to do. At equal priority, it would end long after the others.
     niceness=5
   fi
   folder=$(mktemp -d)  # runs that share pytest's own folder can fail while they clean it
   # The ignored tests would take a quarter of the time, and judge only weights and the source text.
-  # `make test-plane` runs the virtual tests on the oldest Python.
   # Rewriting all assertions for each Python is slow. Pass --assert=rewrite to see a failure's values.
   nice -n "$niceness" "$1" -m pytest -q --assert=plain --basetemp "$folder/tests" -m "not ($marks)" "${@:2}" \
     --ignore unit_test/center/traffic --ignore unit_test/test_tidy.py "${oldest_only[@]}" \

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Run the tests of the data plane in C, and those of client, server and protocols on it, with the
-# oldest supported Python, and a selection with the newest, if this machine has them. Then run those of
-# its frames and threads with the Python of .venv, on a build with AddressSanitizer and
+# Run the tests of the data plane in C, and the slow tests of calls on it, with the oldest supported
+# Python, and a selection with the newest, if this machine has them. Then run those of its frames and
+# threads with the Python of .venv, on a build with AddressSanitizer and
 # UndefinedBehaviorSanitizer, in a copy of the tree. First, compile it against musl.
 # Usage: tools/checks/test_plane.sh [PYTHON ARGUMENTS]   (with arguments: only these, on that build)
 set -euo pipefail
@@ -27,9 +27,11 @@ if [ $# = 0 ]; then
   fi
   oldest=$(tools/checks/venv_for.sh 3.11)
   require_plane "$oldest"
-  calls=(unit_test/{call,channel,client,contract,net,protocols,server} --ignore unit_test/contract/test_run.py)
+  # `make test` runs the quick tests on the data plane.
+  calls=(unit_test/{call,contract} unit_test/server/test_{overload,workers}.py
+    --ignore unit_test/contract/test_run.py)
   compile_tests "$oldest" "${calls[@]}"
-  "$oldest" "${pytest[@]}" -m 'live or virtual' "${calls[@]}"
+  "$oldest" "${pytest[@]}" -m 'slow and (live or virtual)' "${calls[@]}"
   "$oldest" "${pytest[@]}" unit_test/native
   # These depend most on the interpreter: on its C API, its futures, asyncio and its bytecode.
   newest=$(tools/checks/venv_for.sh 3.15)

@@ -32,12 +32,13 @@ def test_the_imitation_takes_effect():
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)  # a whole suite in one process, beside the other tests
-@pytest.mark.parametrize("suite", ["contract", "systems/portable"])
-def test_a_suite_passes(suite, tmp_path):
+# `make test-windows` runs the slow setups of the contract suite on a system other than Linux.
+@pytest.mark.parametrize(("suite", "marks"), [("contract", "not slow"), ("systems/portable", "")])
+def test_a_suite_passes(suite, marks, tmp_path):
     # Runs that share pytest's temporary folder can fail while they remove its old entries.
     options = "-qx", f"--basetemp={tmp_path / 'run'}", "--ignore=unit_test/contract/test_run.py"
     without_codecs = "-k", "not values_of_every_type"  # They do not depend on the system.
-    imitated("-m", "pytest", *options, *without_codecs, f"unit_test/{suite}")
+    imitated("-m", "pytest", *options, *without_codecs, "-m", marks, f"unit_test/{suite}")
 
 
 @pytest.mark.slow
