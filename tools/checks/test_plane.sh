@@ -28,7 +28,7 @@ if [ $# = 0 ]; then
   oldest=$(tools/checks/venv_for.sh 3.11)
   require_plane "$oldest"
   # `make test` runs the quick tests on the data plane.
-  calls=(unit_test/{call,contract} unit_test/server/test_{overload,workers}.py
+  calls=(unit_test/{call,contract} unit_test/server/test_{fork_safety,overload,processes,shortcuts,workers}.py
     --ignore unit_test/contract/test_run.py)
   compile_tests "$oldest" "${calls[@]}"
   "$oldest" "${pytest[@]}" -m 'slow and (live or virtual)' "${calls[@]}"
