@@ -16,8 +16,8 @@ _Class = TypeVar("_Class", bound=type)
 def also_named(*names: str) -> Callable[[_Class], _Class]:
     """Offer each member `_name_` of a class as `name` too, unseen by editors and type checkers.
 
-    The library uses only `_name_`, so an alias costs its calls nothing. A subclass may override a
-    member under either name.
+    The library uses only `_name_`, so an alias costs its calls nothing. A subclass may define a
+    member under either name in its own body.
     """
 
     def decorate(owner: Any) -> Any:

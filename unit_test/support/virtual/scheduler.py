@@ -37,8 +37,8 @@ def never() -> bool:
 class Waiter:
     """A thread that waits for a condition. `turn` gets an item when the thread may run.
 
-    A lock would do, but without the GIL it yields the core 40 times before its thread sleeps. Beside
-    busy processes, that makes a race thirty times as slow; see `libevrpc.net.wakeups`.
+    A lock would do, but without the GIL it yields the core 40 times before its thread sleeps.
+    Beside busy processes, that makes a race thirty times as slow; see `libevrpc.net.wakeups`.
     """
 
     thread: threading.Thread
