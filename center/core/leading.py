@@ -229,8 +229,8 @@ class LeaderState:
             self._grace.allow(max(self._patience.span_s(now_s), timeouts_s), now_s)
             self._grace.allow_backlog(len(self.members), now_s)
         self._answering = answering
-        reports, gap_s = self.members.take_irregular()
-        self._grace.note_irregular(reports, gap_s, len(self.members), now_s)
+        reports, gaps_s = self.members.take_irregular()
+        self._grace.note_irregular(reports, gaps_s, len(self.members), now_s)
         return self._grace.span_s(now_s)
 
     def postpone(self, lag_s: float, now_s: float) -> None:

@@ -182,7 +182,7 @@ class Members:
         self._lag_s = 0.0
         self._late_s = timing.round_s + LATE_SHARE * (timing.expire_s - timing.round_s)
         self._irregular = 0
-        self._longest_gap_s = 0.0
+        self._gaps_s: list[float] = []
         self._ended: dict[str, tuple[str, float]] = {}
         self._last_departure: Departure | None = None  # of the only server: the map keeps it
         self._full = Throttle(timing.round_s)
@@ -232,8 +232,9 @@ class Members:
             registered = replace(registered, weight=report.weight)
         changed = known.suspect_s is not None or not _same_registration(registered, report)
         if changed or known.from_map or registered.session != report.session:
-            if known.suspect_s is None:
-                self._note_gap(known, now_s)
+            gap_s = now_s - self._lag_s - known.reported_s
+            if gap_s > self._late_s and known.suspect_s is None:
+                self._gaps_s.append(gap_s)
             self._enter(report, now_s)
         else:
             self._note_life(known, report.load, now_s)
@@ -251,13 +252,10 @@ class Members:
         clock_s = now_s - self._lag_s
         if clock_s - known.reported_s > self._late_s:
             self._irregular += 1
-            self._note_gap(known, now_s)
+            self._gaps_s.append(clock_s - known.reported_s)
         known.load = load
         known.reported_s = clock_s
         self._members.move_to_end(known.report.address)
-
-    def _note_gap(self, known: Member, now_s: float) -> None:
-        self._longest_gap_s = max(self._longest_gap_s, now_s - self._lag_s - known.reported_s)
 
     def _enter(self, report: Report, now_s: float) -> None:
         """Add a server, or replace its registration."""
@@ -268,13 +266,13 @@ class Members:
         self._changed[report.address] = None
         self._irregular += 1
 
-    def take_irregular(self) -> tuple[int, float]:
+    def take_irregular(self) -> tuple[int, list[float]]:
         """Return the number of registrations and late reports since the last call.
 
-        Also return the longest silence that one of them has ended, except those of suspects.
+        Also return the silence before each late one, unless its server was a suspect.
         """
-        taken = self._irregular, self._longest_gap_s
-        self._irregular, self._longest_gap_s = 0, 0.0
+        taken = self._irregular, self._gaps_s
+        self._irregular, self._gaps_s = 0, []
         return taken
 
     def _remove(self, address: str) -> None:

@@ -24,6 +24,8 @@ RETURNS_PER_S = 1000
 its servers and clients, and a new leader needs all registrations again."""
 OVERLOAD_REPORTS = 300
 """So many new or late servers within one expiry are a sign that centers fall behind in reading."""
+LATE_REPORTS_MIN = 30
+"""Only a delay that so many of those reports have is blamed on the centers, not on the servers."""
 LATENESS_MAX_S = 10.0
 """Late reports lengthen the grace up to this, which is what the largest fleet gets anyway."""
 
@@ -88,7 +90,7 @@ class Grace:
         self._span_s = 0.0
         self._until_s = -math.inf
         self._irregular = 0
-        self._longest_gap_s = 0.0
+        self._gaps_s: list[float] = []
         self._counts_until_s = -math.inf
 
     def span_s(self, now_s: float) -> float:
@@ -112,23 +114,24 @@ class Grace:
         if absent_s >= ABSENCE_MIN_S:
             self.allow(min(absent_s, CENTER_BACKOFF.max_s), now_s)
 
-    def note_irregular(self, reports: int, gap_s: float, servers: int, now_s: float) -> None:
+    def note_irregular(self, reports: int, gaps_s: list[float], servers: int, now_s: float) -> None:
         """Count the reports of new and of late servers, and allow for a backlog if they are many.
 
         An overloaded center still answers pings while reports wait in its sockets for seconds.
-        Such a backlog grows gradually, so the grace follows the longest `gap_s` between two reports
-        of a server. Dead servers send nothing, so they never cause this grace.
+        Such a backlog grows gradually, so the grace follows the `gaps_s` before the late reports.
+        Dead servers send nothing, so they never cause this grace.
         """
         if now_s >= self._counts_until_s:
-            self._irregular, self._longest_gap_s = 0, 0.0
+            self._irregular, self._gaps_s = 0, []
             self._counts_until_s = now_s + self._timing.expire_s
         self._irregular += reports
-        self._longest_gap_s = max(self._longest_gap_s, gap_s)
+        self._gaps_s += gaps_s
         if self._irregular >= OVERLOAD_REPORTS:
-            self._irregular = 0
             self.allow_backlog(servers, now_s)
-            if (lateness_s := self._longest_gap_s - self._timing.round_s) > 0.0:
+            if len(self._gaps_s) >= LATE_REPORTS_MIN:
+                lateness_s = sorted(self._gaps_s)[-LATE_REPORTS_MIN] - self._timing.round_s
                 self.allow(min(lateness_s, LATENESS_MAX_S), now_s)
+            self._irregular, self._gaps_s = 0, []
 
     def allow_backlog(self, servers: int, now_s: float) -> None:
         """Allow for the time that centers take to catch up with the reports of a large fleet."""

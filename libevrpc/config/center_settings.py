@@ -61,7 +61,7 @@ class CenterSettings(Settings):
     expiry_s: float = rules.center_span(
         3.0,
         "a server that does not report for this long is removed. It gets a few seconds more after"
-        " centers were away",
+        " centers were away, and while they are overloaded",
     )
     slow_start_s: float = rules.center_span(
         30.0, "a new server's weight grows to its full value over this time", 0.0

@@ -255,7 +255,7 @@ class CenterArguments(TypedDict, total=False):
     report_s: float | None
     """How often the leader compares loads and adjusts weights. The center expects reports at this interval, which each server sets with its own `report_s`."""
     expiry_s: float | None
-    """A server that does not report for this long is removed. It gets a few seconds more after centers were away."""
+    """A server that does not report for this long is removed. It gets a few seconds more after centers were away, and while they are overloaded."""
     slow_start_s: float | None
     """A new server's weight grows to its full value over this time."""
     suspect_percent: float | None

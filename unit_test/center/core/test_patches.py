@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from center.core import node, patience, record
-from center.core.events import Message, RepeatedReports, ServerReport
+from center.core.events import Message, RepeatedReports, ServerReport, Timing
 from center.core.messages import (
     Alive,
     Forward,
@@ -183,12 +183,20 @@ def test_the_time_for_silent_servers_grows_with_the_backlog_up_to_a_limit(monkey
         return [each.state for each in cluster.map_of(2).servers] == [ServerState.UP] * 5
 
     monkeypatch.setattr(patience, "RETURNS_PER_S", 5)
+    monkeypatch.setattr(patience, "LATE_REPORTS_MIN", 3)
     monkeypatch.setattr(patience, "OVERLOAD_REPORTS", 4)
     cluster = Cluster()
     cluster.register(*range(5), at=1)
     for gap_s in [1.0] * 20 + [2.0, 4.0, 6.0, 8.0, 10.0, 12.0, 13.5]:
         assert all_are_up_after(gap_s), gap_s
     assert not all_are_up_after(15.0)
+
+
+@pytest.mark.parametrize(("late", "grace_s"), [(0, 1.4), (29, 1.4), (30, 4.0)])
+def test_a_few_late_servers_among_many_new_ones_do_not_lengthen_the_grace(late, grace_s):
+    grace = patience.Grace(Timing(), restarted=False)
+    grace.note_irregular(patience.OVERLOAD_REPORTS, [4.0] * late, 400, 0.0)
+    assert grace.span_s(0.0) == pytest.approx(grace_s)
 
 
 def test_a_new_leader_gets_registrations_without_asking():
