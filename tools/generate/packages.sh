@@ -3,6 +3,7 @@
 # and a wheel without it for all other systems.
 # Usage: tools/generate/packages.sh BIN [PYTHON ...]   (BIN: of a venv with the extra `dist`)
 set -euo pipefail
+unset PYTHONPATH  # With a clone on that path, pip would take the wheel for installed.
 bin=$(realpath --no-symlinks "$1")
 shift
 work=$(mktemp -d)
