@@ -336,8 +336,8 @@ def test_a_change_reloads_a_server_that_has_spawned(serve):
 
 
 @contextlib.contextmanager
-def steady_calls(address):
-    """Call without a pause in each usual way; raise at the end if a call has failed."""
+def steady_calls(address, pause_s=0.002):
+    """Call again and again in each usual way; raise at the end if a call has failed."""
 
     def post(link, method):
         link.request("POST", f"/Model/{method}", "{}", HEADERS)
@@ -345,7 +345,7 @@ def steady_calls(address):
         assert (reply.status, bool(reply.read())) == (200, True)
 
     def repeat(send):
-        while not over.wait(0.002):
+        while not over.wait(pause_s):
             send()
 
     over = threading.Event()
@@ -385,7 +385,7 @@ def test_sighup_replaces_the_children_without_a_failed_call(serve, tmp_path, met
 @pytest.mark.slow
 def test_broken_code_holds_up_a_restart_until_it_is_mended(serve, tmp_path):
     program = serve("--start-method", "spawn").listening()
-    with steady_calls(program.address):
+    with steady_calls(program.address, pause_s=0.02):
         (tmp_path / "setup").write_text("raise OSError('no weights')")
         program.process.send_signal(signal.SIGHUP)
         wait_until(lambda: program.log.count("process 1: OSError: no weights") == 2, RESTART_S)

@@ -22,8 +22,14 @@ class Stock:
 
 
 @pytest.fixture
-def cluster(tmp_path):
-    with CenterCluster(tmp_path) as cluster:
+def centers():
+    """Give the number of centers; a test in which a change must reach several has its own."""
+    return 1
+
+
+@pytest.fixture
+def cluster(tmp_path, centers):
+    with CenterCluster(tmp_path, centers) as cluster:
         yield cluster
 
 
@@ -73,6 +79,7 @@ def callees(answers):
     return set(answers[begin:])
 
 
+@pytest.mark.parametrize("centers", [3])
 def test_each_server_is_drained_and_resumed_under_load(cluster, serve, run, tmp_path):
     secured = {"token_file": tokens(tmp_path, "app", "ops"), "admins": "ops"}
     everyone = {serve(**secured).address for _ in range(3)}
@@ -140,6 +147,7 @@ def test_a_canary_gets_its_share(cluster, serve, balancer):
     assert 0.035 < counts[canary.address] / 8000 < 0.065  # six standard deviations
 
 
+@pytest.mark.parametrize("centers", [3])
 def test_a_service_is_removed_without_a_failed_call(cluster, serve):
     leaves, stays = serve(), serve()
     cluster.await_servers(leaves.address, stays.address)
