@@ -79,6 +79,18 @@ def test_strict_checkers_accept_the_sample_and_find_mistakes(checker, tmp_path, 
     assert set(re.findall(r"(\w+)\.py:(\d+): error", done.stdout)) == wrong, done.stdout
 
 
+CLIENT_AND_SERVER = """
+for use in (
+    lambda: libevrpc.RpcClient("127.0.0.1:1").call("A.b"),
+    lambda: libevrpc.RpcServer("127.0.0.1:0").start(),
+):
+    try:
+        use()
+    except libevrpc.UsageError as error:
+        print(repr(error))
+"""
+
+
 @pytest.mark.parametrize(
     "start",
     [
@@ -87,13 +99,9 @@ def test_strict_checkers_accept_the_sample_and_find_mistakes(checker, tmp_path, 
         "import libevrpc; libevrpc.RpcClient, libevrpc.RpcServer; monkey.patch_all()",
     ],
 )
-@pytest.mark.parametrize(
-    "use",
-    ["libevrpc.RpcClient('127.0.0.1:1').call('A.b')", "libevrpc.RpcServer('127.0.0.1:0').start()"],
-)
-def test_under_gevent_the_error_names_it(start, use):
-    done = python("-c", f"from gevent import monkey; {start}; {use}")
-    assert re.search(r"UsageError: .*gevent", done.stderr), done.stderr
+def test_under_gevent_the_error_names_it(start):
+    done = python("-c", f"from gevent import monkey; {start}{CLIENT_AND_SERVER}")
+    assert len(re.findall(r"(?m)^UsageError.*gevent", done.stdout)) == 2, done.stdout + done.stderr
 
 
 SPANS = """

@@ -210,20 +210,33 @@ def test_the_echo_sample_is_found_by_its_registry(
         assert (done.returncode, done.stderr) == (0, "")
 
 
+WITH_EACH_COMMAND_LINE = """
+import os, runpy, sys
+
+script, *command_lines = sys.argv[1:]
+sys.path[0] = os.path.dirname(script)
+for line in command_lines:
+    sys.argv[1:] = line.split()
+    try:
+        runpy.run_path(script, run_name="__main__")
+    except SystemExit as end:
+        print(repr(end.code), file=sys.stderr)
+"""
+"""Runs a script several times in one process. Each exit status follows that run's stderr."""
+
+
 @pytest.mark.parametrize("folder", PAIRS, ids=lambda folder: folder.name)
 def test_wrong_arguments_and_absent_servers_are_one_line(folder: Path) -> None:
-    absent = dead_address()
-    for script, words, status in (
-        ("server.py", ["--listen", "nowhere"], 2),
-        ("client.py", ["127.0.0.1:x"], 2),
-        ("client.py", [absent], 3),
-        ("server.py", ["--frobnicate"], 2),
-        ("client.py", [], 2),
+    for script, statuses in (
+        ("server.py", {"--frobnicate": 2, "--listen nowhere": 2}),
+        ("client.py", {"": 2, "127.0.0.1:x": 2, dead_address(): 3}),
     ):
-        done = run(str(folder / script), *words)
-        assert done.returncode == status, done.stderr
-        assert len(done.stderr.splitlines()) == 1
-        assert done.stderr.startswith(f"{script}: ")
+        done = run("-c", WITH_EACH_COMMAND_LINE, str(folder / script), *statuses)
+        assert done.returncode == 0, done.stderr
+        lines = done.stderr.splitlines()
+        assert len(lines) == 2 * len(statuses), done.stderr
+        assert all(line.startswith(f"{script}: ") for line in lines[::2]), done.stderr
+        assert lines[1::2] == [str(status) for status in statuses.values()], done.stderr
 
 
 @pytest.mark.parametrize(

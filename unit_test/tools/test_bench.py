@@ -38,25 +38,14 @@ def test_peers_are_measured_and_drawn(tmp_path) -> None:
 @pytest.mark.slow
 def test_the_ladder_compares_rungs_with_their_rivals() -> None:
     command = [sys.executable, str(TOOLS / "bench" / "ladder.py"), "--rounds", "1", "--bytes", "99"]
-    chosen = ["production-one", "grpc-out-aio-500", "pydantic"]
+    chosen, web = ["production-one", "grpc-out-aio-500", "pydantic"], ["web-browser", "web-burst"]
     run = subprocess.run(
-        [*command, "--rungs", ",".join(chosen)], capture_output=True, timeout=PATIENT_S
+        [*command, "--rungs", ",".join(chosen + web)], capture_output=True, timeout=PATIENT_S
     )
     assert run.returncode == 0, run.stderr
     rungs = json.loads(run.stdout.splitlines()[-1])["rungs"]
+    for name in (*web, "fastapi-browser", "fastapi-burst"):  # their client's cost is not shown
+        assert rungs.pop(name)["server"]["cost"] > 0
     rivals = {"grpcio", "grpcio-production", "grpcio-aio-500", "fastapi-pydantic"}
     assert set(rungs) == {*chosen, "bare", *rivals}
     assert all(each[side]["cost"] > 0 for each in rungs.values() for side in ("server", "client"))
-
-
-@pytest.mark.live
-@pytest.mark.slow
-def test_the_ladder_compares_json_calls_and_events_with_fastapi() -> None:
-    command = [sys.executable, str(TOOLS / "bench" / "ladder.py"), "--rounds", "1"]
-    run = subprocess.run(
-        [*command, "--rungs", "web-browser,web-burst"], capture_output=True, timeout=PATIENT_S
-    )
-    assert run.returncode == 0, run.stderr
-    rungs = json.loads(run.stdout.splitlines()[-1])["rungs"]
-    for name in ("web-browser", "web-burst", "fastapi-browser", "fastapi-burst"):
-        assert rungs[name]["server"]["cost"] > 0

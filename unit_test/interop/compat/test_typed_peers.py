@@ -1,5 +1,6 @@
 """Released peers and today's read each other's typed messages wherever a release reads its own."""
 
+import contextlib
 import json
 import os
 import subprocess
@@ -50,7 +51,7 @@ def cases():
     for index, (hint, value) in enumerate(UNIONS):
         yield f"union {index}", hint, value, 1001
 
-others, written = json.load(sys.stdin), {}
+written, readers = {}, {}
 for name, hint, value, content_type in cases():
     for errno, write in (1003, Codec.encode), (2002, Codec.encode_checked):
         key = f"{name} {errno}"
@@ -63,34 +64,61 @@ for name, hint, value, content_type in cases():
         except libevrpc.EvrpcError:
             continue
         written[key] = message.hex()
+        readers[key] = codec, content_type, hint, value, repr(value)
+print(json.dumps(written), flush=True)
+
+for line in sys.stdin:
+    others = json.loads(line)
+    for key, (codec, content_type, hint, value, shown) in readers.items():
         if key in others:
             theirs = bytes.fromhex(others[key])
-            assert repr(codec.decode(theirs, content_type)) == repr(value), key
+            assert repr(codec.decode(theirs, content_type)) == shown, key
             if key.startswith("union 0 2002"):  # as `result=` of a call by name reads it
                 assert converter(hint)(msgpack.unpackb(theirs)) == value
-print(json.dumps(written))
+    print("read", flush=True)
 """
 
 
-def exchanged(packages, others):
-    """Let a version read the messages of another; return those of its own that arrive unchanged."""
+class Peer:
+    """A process of one version. `written` has those of its own messages that it reads unchanged."""
+
+    def __init__(self, process):
+        self._process = process
+        self.written = json.loads(process.stdout.readline())
+
+    def reads(self, other):
+        """Return whether the messages of another version arrive unchanged."""
+        print(json.dumps(other.written), file=self._process.stdin, flush=True)
+        return self._process.stdout.readline() == "read\n"
+
+
+@contextlib.contextmanager
+def peer_with(packages):
     python, variables = python_with(packages, ROOT)
     # An excluded field with a random value would differ between the processes.
     program = "import uuid; uuid.uuid4 = lambda: uuid.UUID(int=4)\n" + PROGRAM
-    given = json.dumps(others).encode()
-    command = [*python, "-c", program]
-    return json.loads(subprocess.check_output(command, input=given, env=os.environ | variables))
+    command, pipe = [*python, "-c", program], subprocess.PIPE
+    with subprocess.Popen(
+        command, stdin=pipe, stdout=pipe, text=True, env=os.environ | variables
+    ) as process:
+        try:
+            yield Peer(process)
+        finally:
+            process.kill()
 
 
 @pytest.fixture(scope="module")
 def ours():
-    return exchanged(ROOT, {})
+    with peer_with(ROOT) as peer:
+        yield peer
 
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("release", "unions"), [("34c4a97c", 0), ("93a85fa3", 22)])
 def test_requests_and_results_in_both_directions(release, unions, ours, tmp_path):
-    released = exchanged(unpacked(release, tmp_path), ours)
-    assert released.keys() <= exchanged(ROOT, released).keys()
-    assert len(released) > 30
-    assert sum(key.startswith("union") for key in released) == unions
+    with peer_with(unpacked(release, tmp_path)) as released:
+        assert released.reads(ours)
+    assert ours.reads(released)
+    assert released.written.keys() <= ours.written.keys()
+    assert len(released.written) > 30
+    assert sum(key.startswith("union") for key in released.written) == unions
