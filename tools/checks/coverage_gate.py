@@ -10,7 +10,7 @@ import io
 import json
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -67,8 +67,8 @@ def shortfalls(report: Mapping[str, Any]) -> Iterator[Shortfall]:
                 yield Shortfall(group, what, percent, wanted)
 
 
-def measure(running: coverage.Coverage) -> tuple[dict[str, Any], str]:
-    """Combine the coverage of all processes of the run; return the JSON report and a table."""
+def measure(running: coverage.Coverage) -> dict[str, Any]:
+    """Combine the coverage of all processes of the run, and return the JSON report."""
     running.stop()
     running.save()
     whole = coverage.Coverage()
@@ -78,9 +78,17 @@ def measure(running: coverage.Coverage) -> tuple[dict[str, Any], str]:
         outfile = Path(folder, "coverage.json")
         whole.json_report(outfile=str(outfile))
         report: dict[str, Any] = json.loads(outfile.read_text())
+    return report
+
+
+def missing_lines(missed: Iterable[Shortfall]) -> list[str]:
+    """Return the table of these files and packages. One of all files would take half a minute."""
+    whole = coverage.Coverage()
+    whole.load()
     table = io.StringIO()
-    whole.report(file=table)
-    return report, table.getvalue().rstrip()
+    paths = {each.path if each.path.endswith(".py") else f"{each.path}/*" for each in missed}
+    whole.report(file=table, include=sorted(paths))
+    return table.getvalue().splitlines()
 
 
 @pytest.hookimpl(trylast=True)  # after pytest's workers have ended
@@ -92,10 +100,12 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
         return
     if running is None or exitstatus not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
         return
-    report, table = measure(running)
-    missed = [f"below its gate: {shortfall}" for shortfall in shortfalls(report)]
-    session.config.stash[LINES] = [*table.splitlines(), *missed]
-    if missed:
+    report = measure(running)
+    percent = report["totals"]["percent_covered"]
+    lines = [f"{percent:.1f} % of lines and branches; `coverage report` lists the rest"]
+    session.config.stash[LINES] = lines
+    if missed := list(shortfalls(report)):
+        lines += [*missing_lines(missed), *(f"below its gate: {each}" for each in missed)]
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 
