@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import json
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from center.centers_list import parse_centers_list
 from center.startup import check_security
-from libevrpc import RpcClient, RpcError
+from libevrpc import RpcClient, RpcError, RpcServer
 from libevrpc.cli.main import main
 from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import CenterSettings
 from libevrpc.errors import ConfigError
 from unit_test.center.keyed import GuardedCluster
-from unit_test.interop.clusters import Process, wait_until
-from unit_test.interop.test_list_change import Load
+from unit_test.interop.clusters import wait_until
+from unit_test.interop.test_list_change import Load, echo_server
 
 TOKENS = ("the-first-token-of-it", "the-second-token-of-it")
 KEY = "00" * 32
@@ -127,20 +128,16 @@ def test_a_token_is_introduced_and_changed_by_rolling_restarts(
     """Clients, then servers, then centers; then a second token, by the written procedure."""
     members.show("")
     cluster = GuardedCluster(tmp_path, 3)
-    with cluster:
+    with cluster, ExitStack() as servers:
         cluster.leader()
-        running: list[tuple[Process, str]] = []
+        running: list[RpcServer] = []
 
         def restart_servers() -> None:
             for _ in range(2):
-                made = cluster.server()
-                addresses = [*(each for _, each in running[-1:]), made[1]]
-                old = running.pop(0)[0] if len(running) == 2 else None
-                running.append(made)
-                if old is not None:
-                    cluster.servers.remove(old)
-                    old.end()
-                cluster.await_servers(*addresses)
+                running.append(servers.enter_context(echo_server(cluster)))
+                if len(running) > 2:
+                    running.pop(0).stop()
+                cluster.await_servers(*(each.address for each in running))
 
         restart_servers()
         one = token_file(tmp_path, "one", TOKENS[0])

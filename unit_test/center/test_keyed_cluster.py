@@ -9,7 +9,7 @@ import pytest
 from unit_test.center.keyed import KeyedCluster
 from unit_test.interop.clusters import Cluster, wait_until
 from unit_test.interop.test_cluster_input import refused
-from unit_test.interop.test_list_change import Load
+from unit_test.interop.test_list_change import Load, echo_server
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -80,11 +80,9 @@ def restart_one_by_one(cluster: Cluster) -> None:
 
 def test_keys_are_introduced_and_changed_by_rolling_restarts(cluster: KeyedCluster) -> None:
     """From no keys to keys, then to others by the written procedure: no call fails."""
-    with cluster:
+    with cluster, echo_server(cluster) as first, echo_server(cluster) as second:
         cluster.leader()
-        _, first = cluster.server()
-        _, second = cluster.server()
-        cluster.await_servers(first, second)
+        cluster.await_servers(first.address, second.address)
         with Load(cluster) as load:
             wait_until(lambda: load.calls > 10)
             epoch = cluster.epoch(cluster.leader())
@@ -106,6 +104,6 @@ def test_keys_are_introduced_and_changed_by_rolling_restarts(cluster: KeyedClust
             cluster.list_keys()
             restart_one_by_one(cluster)
             assert cluster.epoch(cluster.leader()) > epoch
-            cluster.await_servers(first, second)
+            cluster.await_servers(first.address, second.address)
         assert load.failures == []
         assert load.calls > 100

@@ -10,6 +10,7 @@ import pytest
 
 from libevrpc.protocols.prpc.codec import encode_request
 from unit_test.interop.clusters import CALM, Cluster, Process, wait_until
+from unit_test.interop.test_list_change import echo_server
 from unit_test.support.parallel import PATIENT_S
 
 pytestmark = pytest.mark.live
@@ -54,9 +55,9 @@ def test_a_leader_that_is_killed_frozen_or_stopped_is_replaced_and_follows(tmp_p
 
 @pytest.mark.slow
 def test_a_center_alone_has_no_leader_but_keeps_serving_its_map(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path) as cluster, echo_server(cluster) as server:
         cluster.leader()
-        _, address = cluster.server()
+        address = server.address
         cluster.await_servers(address)
         last = cluster.ids[0]
         for center in cluster.ids[1:]:
@@ -72,15 +73,14 @@ def test_a_center_alone_has_no_leader_but_keeps_serving_its_map(tmp_path: Path) 
 
 @pytest.mark.slow
 def test_epochs_grow_over_restarts_of_every_center(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster:
-        _, address = cluster.server()
+    with Cluster(tmp_path) as cluster, echo_server(cluster) as server:
         cluster.leader()
-        cluster.await_servers(address)
+        cluster.await_servers(server.address)
         before = cluster.map(1)
         assert before is not None
         for center in cluster.ids:
             cluster.kill(center)
-        cluster.servers.pop().end()
+        server.stop()
         cluster.start_all()
         cluster.newer_epoch(before.epoch, cluster.ids)
         after = cluster.map(cluster.leader())

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from center.__main__ import main
 from unit_test.interop.clusters import ROOT, Cluster, wait_until
 from unit_test.support.net import free_port
 
@@ -42,20 +43,30 @@ def single(tmp_path: Path) -> Cluster:
     return Cluster(tmp_path, 1)
 
 
-def test_wrong_options_are_one_line_each(single: Cluster, tmp_path: Path) -> None:
+def test_wrong_options_are_one_line_each(
+    single: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def refused_here(*words: str) -> str:
+        """Do as `refused` in this process, for errors found before a center sets up its process."""
+        assert main(list(words)) == 2
+        printed = capsys.readouterr()
+        assert printed.out == ""
+        (line,) = printed.err.splitlines()
+        return line
+
     words = single.words(1)[2:]
-    assert "no line with id 9" in refused(*single.words(9)[2:])
-    assert "cannot read it" in refused(*single.words(1, centers_list="/nowhere/list")[2:])
+    assert "no line with id 9" in refused_here(*single.words(9)[2:])
+    assert "cannot read it" in refused_here(*single.words(1, centers_list="/nowhere/list")[2:])
     bad = tmp_path / "bad.ini"
     bad.write_text("[center]\nheartbeat = 1\n")
-    assert "bad.ini:2" in refused(*words, "--config", str(bad))
+    assert "bad.ini:2" in refused_here(*words, "--config", str(bad))
     bad.write_text("[center]\nlease_s = 0.15\n")
-    assert "lease_s" in refused(*words, "--config", str(bad))
+    assert "lease_s" in refused_here(*words, "--config", str(bad))
     listed = tmp_path / "centers_list"
     listed.write_text("1 10.9.8.7 8898 8899\n")
-    assert "security = none" in refused(*words)
+    assert "security = none" in refused_here(*words)
     listed.write_text("1 127.0.0.1 8898\n")
-    assert "centers_list:1" in refused(*words)
+    assert "centers_list:1" in refused_here(*words)
     (tmp_path / "file").write_text("")
     listed.write_text("1 127.0.0.1 8898 8899\n")
     assert "set data_dir" in refused(*single.words(1, data_dir=str(tmp_path / "file"))[2:])

@@ -15,6 +15,7 @@ from center.serving.served_snapshot import places_of
 from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2
 from unit_test.interop.clusters import Cluster, wait_until
+from unit_test.interop.test_list_change import echo_server
 from unit_test.support.net import free_port
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -82,28 +83,28 @@ def test_servers_register_and_leave_by_a_signal(cluster: Cluster) -> None:
 
 
 def test_a_goodbye_ends_its_session(cluster: Cluster, port: str) -> None:
-    _, kept = cluster.server()
-    for session in ("a", "b"):
-        report(cluster, port, session=session)
-        cluster.await_servers(kept, port)
-        goodbye(cluster, port, session)
-        cluster.await_servers(kept)
-        report(cluster, port, session=session)  # late, of a session that has ended
-    cluster.await_servers(kept)
+    with echo_server(cluster) as kept:
+        for session in ("a", "b"):
+            report(cluster, port, session=session)
+            cluster.await_servers(kept.address, port)
+            goodbye(cluster, port, session)
+            cluster.await_servers(kept.address)
+            report(cluster, port, session=session)  # late, of a session that has ended
+        cluster.await_servers(kept.address)
 
 
 def test_a_killed_server_leaves_the_map_before_it_expires(cluster: Cluster) -> None:
-    _, other = cluster.server()
-    process, address = cluster.server()
-    cluster.await_servers(address, other)
-    process.kill()
-    cluster.await_servers(other)
+    with echo_server(cluster) as other:
+        process, address = cluster.server()
+        cluster.await_servers(address, other.address)
+        process.kill()
+        cluster.await_servers(other.address)
 
 
 def test_a_frozen_server_expires_and_comes_back_when_it_wakes(tmp_path: Path) -> None:
-    with Cluster(tmp_path, 1) as cluster:
+    with Cluster(tmp_path, 1) as cluster, echo_server(cluster) as server:
         process, address = cluster.server()
-        _, other = cluster.server()
+        other = server.address
         cluster.await_servers(address, other)
         process.freeze()
         cluster.await_servers(other)
@@ -163,8 +164,8 @@ def test_a_restarted_server_finds_its_remembered_center(tmp_path: Path) -> None:
 
 
 def test_a_server_outlives_a_failover_without_leaving_the_map(tmp_path: Path) -> None:
-    with Cluster(tmp_path) as cluster:
-        _, address = cluster.server()
+    with Cluster(tmp_path) as cluster, echo_server(cluster) as server:
+        address = server.address
         cluster.await_servers(address)
         leader = cluster.leader()
         served = cluster.map(leader)

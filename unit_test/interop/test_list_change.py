@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import shutil
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
 
 import pytest
 
-from libevrpc import RpcClient, RpcError
+from libevrpc import RpcClient, RpcError, RpcServer
 from unit_test.interop.clusters import CALM, Cluster, wait_until
+from unit_test.interop.echo_process import Echo
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -19,6 +21,14 @@ PAUSE_S = 0.01
 """Pause between two calls: short enough to notice any outage, yet it leaves the processor free."""
 GONE_S = 1.0
 """How long a stopped center must have been silent; the documented procedure waits ten seconds."""
+
+
+def echo_server(cluster: Cluster) -> RpcServer:
+    """Return a server like `Cluster.server`'s that runs in this process; `with` starts it."""
+    state_dir = str(cluster.folder / "server-state")
+    server = RpcServer("127.0.0.1:0", registry=cluster.target(), state_dir=state_dir, threads=1)
+    server.add_object(Echo())
+    return server
 
 
 class Load:
@@ -94,16 +104,15 @@ def agreed(cluster: Cluster, staying: list[int], leaving: list[int]) -> bool:
 @pytest.mark.parametrize(
     "steps",
     [
-        [[1, 2, 4]],
+        [[1, 2, 4], [1, 2, 4, 5], [2, 4, 5]],
         [[1, 2, 3, 4, 5], [3, 4, 5]],
-        [[1, 2, 3, 4], [2, 3, 4]],
     ],
-    ids=["replace", "grow_and_shrink", "one_by_one"],
+    ids=["replace_then_one_by_one", "grow_and_shrink"],
 )
 def test_calls_go_on_while_the_list_changes(tmp_path: Path, steps: list[list[int]]) -> None:
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path) as cluster, ExitStack() as servers:
         epoch = cluster.epoch(cluster.leader())
-        one, two = cluster.server()[1], cluster.server()[1]
+        one, two = (servers.enter_context(echo_server(cluster)).address for _ in range(2))
         cluster.await_servers(one, two)
         with Load(cluster) as load:
             for generation, ids in enumerate(steps, 2):
@@ -112,7 +121,7 @@ def test_calls_go_on_while_the_list_changes(tmp_path: Path, steps: list[list[int
                 assert after > epoch, "a new list needs a new epoch"
                 epoch = after
                 cluster.await_servers(one, two)
-            _, three = cluster.server()
+            three = servers.enter_context(echo_server(cluster)).address
             cluster.await_servers(one, two, three)
             wait_until(lambda: load.servers() == 3, what="the client follows the new list")
             counted = load.calls
@@ -121,10 +130,9 @@ def test_calls_go_on_while_the_list_changes(tmp_path: Path, steps: list[list[int
 
 
 def test_a_center_that_comes_back_with_the_old_list_changes_nothing(tmp_path: Path) -> None:
-    with Cluster(tmp_path, settings=CALM) as cluster:
+    with Cluster(tmp_path, settings=CALM) as cluster, echo_server(cluster) as server:
         cluster.leader()
-        _, server = cluster.server()
-        cluster.await_servers(server)
+        cluster.await_servers(server.address)
         old = cluster.words(3)
         change(cluster, 2, [1, 2, 4])
         leader = cluster.leader()
@@ -138,7 +146,7 @@ def test_a_center_that_comes_back_with_the_old_list_changes_nothing(tmp_path: Pa
         assert "another centers list, without this center: 1 " in status.waiting
         assert cluster.leader() == leader
         assert cluster.epoch(leader) == epoch
-        cluster.await_servers(server)
+        cluster.await_servers(server.address)
 
 
 def test_a_center_of_an_earlier_change_counts_for_nothing_when_its_list_comes_again(
@@ -175,10 +183,9 @@ def test_a_list_that_was_edited_by_mistake_is_refused(tmp_path: Path) -> None:
 
 
 def test_one_center_grows_to_three(tmp_path: Path) -> None:
-    with Cluster(tmp_path, 1) as cluster:
+    with Cluster(tmp_path, 1) as cluster, echo_server(cluster) as server:
         epoch = cluster.epoch(cluster.leader())
-        _, server = cluster.server()
-        cluster.await_servers(server)
+        cluster.await_servers(server.address)
         with Load(cluster) as load:
             cluster.relist(2, [1, 2, 3])
             cluster.stop(1)
@@ -189,6 +196,6 @@ def test_one_center_grows_to_three(tmp_path: Path) -> None:
             cluster.stop(2)
             cluster.restart(2)  # without the option
             cluster.leader()
-            cluster.await_servers(server)
+            cluster.await_servers(server.address)
         assert load.calls
         assert not load.failures

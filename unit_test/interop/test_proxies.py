@@ -35,6 +35,8 @@ BODY_BYTES_MAX = 4 * len(BLOCK)
 TOKEN = secrets.token_urlsafe(24)
 CODEC = BytesValue.SerializeToString, BytesValue.FromString
 ROUNDS = 20
+START_PAUSE_S = 0.05
+"""Pause between the rounds of a load while a server starts. There is none while a server ends."""
 LOST_STATUS = "CANCELLED"
 """HAProxy 2.6 drops a response if RST_STREAM(NO_ERROR) follows while it still sends the request,
 against RFC 9113, 8.1. It does the same in front of grpcio's server."""
@@ -231,12 +233,20 @@ def test_a_rolling_restart_loses_no_call(site: Site) -> None:
         def has_answered(server: Process) -> Callable[[], bool]:
             return lambda: any(pid == server.pid for pid, _ in caller.answered)
 
-        with repeated(*loads) as wait:
+        all_started = threading.Event()
+        all_started.set()
+
+        def paced(load: Callable[[], object]) -> Callable[[], object]:
+            return lambda: (load(), all_started.wait(START_PAUSE_S))
+
+        with repeated(*map(paced, loads)) as wait:
             for server in site.servers:
                 wait(has_answered(server))
                 server.ask_to_end()
                 assert server.wait() == 0
+                all_started.clear()
                 server.start().first_line()
+                all_started.set()
                 wait(has_answered(server))
 
 

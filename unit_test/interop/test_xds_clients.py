@@ -6,19 +6,20 @@ import json
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, redirect_stdout, suppress
 
 import pytest
 import trustme
 from launch import proxies
 from launch.process import HOST, free_ports
 from launch.xds import clients
-from launch.xds.clients import KINDS, SERVICE, XdsClient, bootstrap, named_server
+from launch.xds.clients import KINDS, SERVICE, XdsClient, named_server
 from launch.xds.stream import AdsStream, StreamEndedError, weights_in
 
 from center.xds.resources import ASSIGNMENT, CLUSTER, LISTENER
 from center.xds.subscription import NAMES_MAX
 from libevrpc import RpcClient
+from libevrpc.cli.main import main
 from libevrpc.clock import monotonic_s
 from samples.echo import echo_pb2
 from unit_test.interop.clusters import CALM, Cluster, wait_until
@@ -30,17 +31,26 @@ CALLS = 6000
 """Clients draw at random. With so many calls, 3 points are 4.6 standard deviations or more."""
 PAUSE_MS = 30
 """Pause between the calls of a client. Shorter pauses take CPU time from the other tests."""
+UNTIMED_PAUSE_MS = 60
+"""The same in long tests that measure no time."""
 TRIES = 4
 """A limit of time must be kept in one of so many tries, since the machine may be busy."""
 
 
-class Site:
-    """Three centers, servers in this process, and a client of each kind."""
+def bootstrap(path, *words):
+    """Write what `libevrpc xds bootstrap` prints for these arguments; return the path."""
+    with path.open("w") as file, redirect_stdout(file):
+        assert main(["xds", "bootstrap", *words]) == 0
+    return path
 
-    def __init__(self, stack, folder, settings=""):
+
+class Site:
+    """Centers, servers in this process, and a client of each kind."""
+
+    def __init__(self, stack, folder, settings="", centers=3, pause_ms=PAUSE_MS):
         require(clients.missing())
-        self.stack, self.folder = stack, folder
-        self.cluster = stack.enter_context(Cluster(folder, 3, f"xds = true\n{settings}"))
+        self.stack, self.folder, self.pause_ms = stack, folder, pause_ms
+        self.cluster = stack.enter_context(Cluster(folder, centers, f"xds = true\n{settings}"))
         self.clients = []
 
     def serve(self, name, listen="127.0.0.1:0", **settings):
@@ -53,7 +63,7 @@ class Site:
     def start_clients(self, file=None, kinds=KINDS):
         file = file or bootstrap(self.folder / "bootstrap.json", self.cluster.target())
         for kind in kinds:
-            self.clients.append(XdsClient(kind, file, PAUSE_MS).start())
+            self.clients.append(XdsClient(kind, file, self.pause_ms).start())
             self.stack.callback(self.clients[-1].kill)
 
     def count(self, calls=0):
@@ -87,7 +97,7 @@ class Site:
 @pytest.fixture
 def start(tmp_path):
     with ExitStack() as stack:
-        yield lambda settings="": Site(stack, tmp_path, settings)
+        yield lambda settings="", **more: Site(stack, tmp_path, settings, **more)
 
 
 def test_clients_follow_weights_shares_new_servers_drains_and_restarts(start):
@@ -131,7 +141,7 @@ def test_clients_follow_weights_shares_new_servers_drains_and_restarts(start):
 
 
 def test_calls_go_on_while_centers_restart_and_die(start):
-    site = start(CALM)
+    site = start(CALM, pause_ms=UNTIMED_PAUSE_MS)
     cluster = site.cluster
     cluster.leader()
     file = bootstrap(site.folder / "bootstrap.json", cluster.target(1))
@@ -161,7 +171,7 @@ def test_calls_go_on_while_centers_restart_and_die(start):
 
 def test_clients_leave_a_center_that_is_cut_off(start):
     """The first center of the bootstrap file loses the others, and still accepts connections."""
-    site = start(CALM)
+    site = start(CALM, pause_ms=UNTIMED_PAUSE_MS)
     cluster = site.cluster
     cluster.leader()
     (other := site.folder / "other").mkdir()
@@ -234,7 +244,7 @@ def test_secured_centers_admit_grpcio_by_its_certificate_and_node_by_a_proxy(sta
 
 
 def test_a_grpcio_server_under_register_leaves_within_three_seconds_and_returns(start):
-    site = start(CALM)
+    site = start(CALM, centers=1)
     cluster, address = site.cluster, f"{HOST}:{free_ports(1, HOST)[0]}"
     server, _ = cluster.program("grpcio_process.py", address, "foreign")
     register = cluster.run_python(
