@@ -5,7 +5,6 @@ import signal
 import subprocess
 import sys
 import textwrap
-from unittest import mock
 
 import grpc
 import pytest
@@ -13,9 +12,6 @@ import trustme
 from launch.process import free_ports
 
 from center.embed import CenterNode
-from libevrpc.cli.main import main
-from libevrpc.cli.output import ExitStatus
-from libevrpc.system import system
 from unit_test.grpcio.differential.oracle import serving
 from unit_test.support.grpcio_servers import handler, no_leak  # noqa: F401 - a fixture
 from unit_test.support.parallel import tracing
@@ -61,45 +57,24 @@ trusting = grpc.ssl_channel_credentials(issuer.cert_pem.bytes())
 """
 
 
-def executed_by(arguments, environment):
-    """Run `libevrpc run` in this process; return the words and variables that it would execute."""
-    with (
-        mock.patch.object(os, "environ", environment),
-        mock.patch.object(type(system), "execute", side_effect=SystemExit) as execute,
-        pytest.raises(SystemExit),
-    ):
-        main(["run", *arguments])
-    return execute.call_args.args
-
-
 @pytest.fixture
-def run(tmp_path, capsys, request):
-    """Return a function that runs a program, and returns its words and its standard error.
-
-    Slow tests save the start of an interpreter: `libevrpc run` works in this process, and only its
-    command gets a new one. The quick tests check that the command replaces a real process.
-    """
-    is_slow = request.node.get_closest_marker("slow") is not None
+def run(tmp_path):
+    """Return a function that runs a program, and returns its words and its standard error."""
 
     def run_program(*parts, command=RUN, status=0, **variables):
         (tmp_path / "program.py").write_text("".join(map(textwrap.dedent, parts)))
         kept = {key: value for key, value in os.environ.items() if not key.endswith("_proxy")}
-        words, environment = [*command, sys.executable, "program.py"], kept | TRACING | variables
-        earlier_errors = ""
-        if is_slow and command[: len(RUN)] == RUN and status != ExitStatus.USAGE:
-            words, environment = executed_by(words[len(RUN) :], environment)
-            earlier_errors = capsys.readouterr().err
         done = subprocess.run(
-            words,
+            [*command, sys.executable, "program.py"],
             cwd=tmp_path,
-            env=environment,
+            env=kept | TRACING | variables,
             capture_output=True,
             text=True,
             timeout=5 * WAIT_S,
             check=False,
         )
         assert done.returncode == status, done.stderr
-        return done.stdout.split(), earlier_errors + done.stderr
+        return done.stdout.split(), done.stderr
 
     return run_program
 
