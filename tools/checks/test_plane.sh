@@ -6,6 +6,7 @@
 # Usage: tools/checks/test_plane.sh [PYTHON ARGUMENTS]   (with arguments: only these, on that build)
 set -euo pipefail
 python=$PWD/.venv/bin/python
+pytest=(-m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder)
 unset LIBEVRPC_PURE
 require_plane() { "$1" --version; "$1" -m libevrpc.cli --version 2>&1 | grep -x 'data plane: C'; }
 
@@ -15,8 +16,6 @@ compile_tests() { "$1" -m pytest --collect-only "${@:2}" >/dev/null || true; }
 include=$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')
 copy=$(mktemp -d)
 trap 'rm -r "$copy"' EXIT
-# Runs that share pytest's own folder can fail while they clean it.
-pytest=(-m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder --basetemp "$copy/tests")
 
 if [ $# = 0 ]; then
   if command -v musl-gcc >/dev/null || [ "${LIBEVRPC_TEST_SERVICES-}" = required ]; then
