@@ -25,9 +25,9 @@ its servers and clients, and a new leader needs all registrations again."""
 OVERLOAD_REPORTS = 300
 """So many new or late servers within one expiry are a sign that centers fall behind in reading."""
 LATE_REPORTS_MIN = 30
-"""Only a delay that so many of those reports have is blamed on the centers, not on the servers."""
+"""A delay counts as a backlog of the centers only if so many reports have it."""
 LATENESS_MAX_S = 10.0
-"""Late reports lengthen the grace up to this, which is what the largest fleet gets anyway."""
+"""Late reports lengthen the grace up to this, which equals the grace of the largest fleet."""
 
 
 class Patience:

@@ -82,7 +82,10 @@ def measure(running: coverage.Coverage) -> dict[str, Any]:
 
 
 def missing_lines(missed: Iterable[Shortfall]) -> list[str]:
-    """Return the table of these files and packages. One of all files would take half a minute."""
+    """Return a table of the lines that these files and packages miss.
+
+    A table of all files would analyse each of them again, which takes long.
+    """
     whole = coverage.Coverage()
     whole.load()
     table = io.StringIO()
