@@ -445,11 +445,16 @@ def test_calls_leak_nothing(serve, inline):
         gc.collect()
         return sys.getallocatedblocks(), *map(sys.getrefcount, (None, True, False, 0, b""))
 
+    # A round has at least 300 calls of each kind, so a leak in any kind moves a count far beyond the
+    # limit in every round. A reference too few is a fault as well. Free-threaded Python frees late:
+    # without a leak, its blocks move up or down by more than the limit in two rounds of three.
+    changes = []
     with mock.patch("libevrpc.server.calls.call.log.disabled", True):
-        rounds = [counts() for _ in range(6)]
-    # A round has at least 300 calls of each kind, so a leak in any kind is far above the limit.
-    for series in zip(*rounds, strict=True):  # a reference too few is a fault as well
-        assert min(abs(after - before) for before, after in itertools.pairwise(series)) < 150
+        for before, after in itertools.pairwise(counts() for _ in range(30)):
+            changes.append([new - old for old, new in zip(before, after, strict=True)])
+            if max(map(abs, changes[-1])) < 150:
+                return
+    pytest.fail(f"the counts of blocks and references changed in every round: {changes}")
 
 
 SHORT_OF_MEMORY = """
