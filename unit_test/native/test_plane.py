@@ -193,9 +193,9 @@ def request_meta(**values):
     return field(1, b"".join(field(n, values[x]) for n, x in enumerate(names, 1) if x in values))
 
 
-def frame_of(encoded, rest):
-    sizes = (len(encoded) + len(rest)).to_bytes(4), len(encoded).to_bytes(4)
-    return b"".join((b"PRPC", *sizes, encoded, rest))
+def frame_of(meta, rest):
+    sizes = (len(meta) + len(rest)).to_bytes(4), len(meta).to_bytes(4)
+    return b"".join((b"PRPC", *sizes, meta, rest))
 
 
 @st.composite
@@ -218,13 +218,18 @@ request_fields = attrgetter(*sorted(set(Request.__slots__) - {"head", "allows_sh
 reply_fields = attrgetter(*Reply.__slots__)
 
 
+def encoded(value):
+    """Return a message of the meta as bytes: the small classes of `meta.py` compare by identity."""
+    return value.SerializeToString() if hasattr(value, "SerializeToString") else value
+
+
 def value_of(event):
     """Return an event in a form that can be compared; C takes more requests as plain."""
     if isinstance(event, Request):
-        return event.head.name, event.content_type, request_fields(event)
+        return event.head.name, event.content_type, *map(encoded, request_fields(event))
     if isinstance(event, Reply):
         return reply_fields(event)
-    fields = [getattr(event, name) for name in event.__slots__]
+    fields = [encoded(getattr(event, name)) for name in event.__slots__]
     return type(event).__name__, [value_of(x) if type(x) is Request else str(x) for x in fields]
 
 
