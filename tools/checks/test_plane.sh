@@ -28,11 +28,10 @@ if [ $# = 0 ]; then
   oldest=$(tools/checks/venv_for.sh 3.11)
   require_plane "$oldest"
   # `make test` runs the quick tests on the data plane.
-  calls=(unit_test/{call,contract} unit_test/server/test_{fork_safety,overload,processes,shortcuts,workers}.py
-    --ignore unit_test/contract/test_run.py)
+  calls=(unit_test/{call,contract,native} --ignore unit_test/contract/test_run.py
+    unit_test/server/test_{fork_safety,overload,processes,shortcuts,workers}.py)
   compile_tests "$oldest" "${calls[@]}"
   "$oldest" "${pytest[@]}" -m 'slow and (live or virtual)' "${calls[@]}"
-  "$oldest" "${pytest[@]}" unit_test/native
   # These depend most on the interpreter: on its C API, its futures, asyncio and its bytecode.
   newest=$(tools/checks/venv_for.sh 3.15)
   require_plane "$newest"
