@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Run the tests of the data plane in C, and the slow tests of calls on it, with the oldest supported
+# Run the slow tests of the data plane in C, and those of calls on it, with the oldest supported
 # Python, and a selection with the newest, if this machine has them. Then run those of its frames and
 # threads with the Python of .venv, on a build with AddressSanitizer and
 # UndefinedBehaviorSanitizer, in a copy of the tree. First, compile it against musl.

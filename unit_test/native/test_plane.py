@@ -450,9 +450,9 @@ def test_calls_leak_nothing(serve, inline):
         gc.collect()
         return sys.getallocatedblocks(), *map(sys.getrefcount, (None, True, False, 0, b""))
 
-    # A round has at least 300 calls of each kind, so a leak in any kind moves a count far beyond the
-    # limit in every round. A reference too few is a fault as well. Free-threaded Python frees late:
-    # without a leak, its blocks move up or down by more than the limit in two rounds of three.
+    # A round has at least 300 calls of each kind. So with the GIL, a leak in any kind moves a count
+    # far beyond the limit in every round. A reference too few is a fault as well. Without the GIL,
+    # the blocks move by up to 1,500 in most rounds anyway, so only a larger leak is sure to show.
     changes = []
     with mock.patch("libevrpc.server.calls.call.log.disabled", True):
         for before, after in itertools.pairwise(counts() for _ in range(30)):
