@@ -45,10 +45,14 @@ def arrays(site):
     return made
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tls", "settings"),
-    [(False, {}), (True, {}), (False, {"compress": "gzip"}), (False, {"log_calls": True})],
+    [
+        (False, {}),
+        pytest.param(True, {}, marks=pytest.mark.slow),
+        pytest.param(False, {"compress": "gzip"}, marks=pytest.mark.slow),
+        pytest.param(False, {"log_calls": True}, marks=pytest.mark.slow),
+    ],
     ids=["plain", "tls", "compress", "log_calls"],
 )
 def test_an_array_arrives_and_can_be_written(site, arrays, tls, settings):

@@ -16,7 +16,7 @@ from libevrpc.gen import center_pb2
 from unit_test.center.chain import INCIDENTS, STALE_TOKEN, TOKEN, Chain
 from unit_test.center.chain import Stock as ChainStock
 
-pytestmark = [pytest.mark.virtual, pytest.mark.slow]
+pytestmark = pytest.mark.virtual
 
 LIMIT_S = 30
 
@@ -83,6 +83,7 @@ def within_limit(world, holds):
     return any(world.advance(1) or holds() for _ in range(LIMIT_S))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("chain", "incident"),
     [
@@ -100,6 +101,7 @@ def test_an_incident_is_filed_under_its_cause_alone(world, center, chain, incide
     assert within_limit(world, lambda: center.trouble() == [guilty]), center.trouble()
 
 
+@pytest.mark.slow
 def test_a_server_with_a_stale_list_of_tokens_is_blamed_and_not_its_callers(world, center, chain):
     stale = chain.serve("Stock", ChainStock(chain.over), token=STALE_TOKEN)
     for orders in chain.orders:
@@ -108,6 +110,7 @@ def test_a_server_with_a_stale_list_of_tokens_is_blamed_and_not_its_callers(worl
     assert within_limit(world, lambda: center.trouble() == [("Stock", stale.address, "refusing")])
 
 
+@pytest.mark.slow
 def test_a_dependency_outside_the_cluster_is_named_by_its_callers(world, center, chain):
     outside = RpcServer("127.0.0.1:0")
     outside.add_object(ChainStock(chain.over, "bug"), "Elsewhere")
@@ -128,6 +131,7 @@ def test_a_service_without_a_server_is_named_and_not_its_callers(world, center, 
     assert within_limit(world, lambda: center.trouble() == [("Stokc", "", "failing dependency")])
 
 
+@pytest.mark.slow
 def test_a_service_that_has_become_slow_everywhere_is_named_and_not_its_callers(
     world, center, chain
 ):
@@ -139,6 +143,7 @@ def test_a_service_that_has_become_slow_everywhere_is_named_and_not_its_callers(
     assert within_limit(world, lambda: center.trouble() == expected), center.trouble()
 
 
+@pytest.mark.slow
 def test_the_figures_cover_a_minute_and_leave_out_declared_exceptions(world, center, chain):
     chain.shop(1, 1.0, "sold out")
     chain.stocks[0].fault = chain.stocks[1].fault = "bug"
@@ -176,6 +181,7 @@ class Patient:
         yield from self.client.stream("Patient.ticks")
 
 
+@pytest.mark.slow
 def test_long_calls_streams_and_a_rolling_restart_are_no_trouble(world, center, chain, caplog):
     for _ in range(2):
         chain.serve("Patient", Patient())

@@ -230,8 +230,14 @@ def test_a_wrong_command_is_one_line(session, words, named):
     assert (line.startswith("libevrpc: "), named in line, session.lines()) == (True, True, [])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP, signal.SIGKILL])
+@pytest.mark.parametrize(
+    "number",
+    [
+        signal.SIGINT,
+        pytest.param(signal.SIGHUP, marks=pytest.mark.slow),
+        pytest.param(signal.SIGKILL, marks=pytest.mark.slow),
+    ],
+)
 def test_no_process_outlives_the_command(folder, number):
     starter = "env", "--default-signal=HUP", sys.executable  # The tests may run under nohup.
     words = [*starter, "-m", "libevrpc", "dev", "front:Front", *OWN_HOST]

@@ -10,7 +10,7 @@ import pytest
 
 from libevrpc.cli.main import main
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+pytestmark = pytest.mark.live
 
 FILES = {
     "a/types.proto": 'syntax = "proto2"; package a;'
@@ -80,12 +80,17 @@ def python(*words):
     return done.stdout + done.stderr
 
 
-def test_generated_modules_run_and_are_typed(mypy):
+def test_generated_modules_run():
     assert main(["gen", "my-shop.proto", "-o", "api"]) == 0
     assert (
         " ".join(python("program.py").split())
         == r'UNIMPLEMENTED Gets """one""" \N. And more. Trailing.'
     )
+
+
+@pytest.mark.slow
+def test_generated_modules_are_typed_and_equal_those_of_the_plugin(mypy):
+    assert main(["gen", "my-shop.proto", "-o", "api"]) == 0
     found = mypy(".", "program.py", "api/my_shop_evrpc.py").stdout
     wrong = {
         f"program.py:{n}" for n, line in enumerate(PROGRAM.split("\n"), 1) if "# wrong" in line
@@ -95,6 +100,7 @@ def test_generated_modules_run_and_are_typed(mypy):
     assert Path("my_shop_evrpc.py").read_text() == Path("api/my_shop_evrpc.py").read_text()
 
 
+@pytest.mark.slow
 def test_mistakes_are_one_line(capsys):
     Path("1.proto").write_text('syntax = "proto3"; service S {}')
     for line, words in (

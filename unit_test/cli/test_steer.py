@@ -13,7 +13,7 @@ from unit_test.server.test_processes import HOST, Parent
 from unit_test.server.test_steering import tokens
 from unit_test.support.rpc import WAIT_S, wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+pytestmark = pytest.mark.live
 
 
 class Stock:
@@ -79,6 +79,7 @@ def callees(answers):
     return set(answers[begin:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("centers", [3])
 def test_each_server_is_drained_and_resumed_under_load(cluster, serve, run, tmp_path):
     secured = {"token_file": tokens(tmp_path, "app", "ops"), "admins": "ops"}
@@ -110,10 +111,21 @@ def test_each_server_is_drained_and_resumed_under_load(cluster, serve, run, tmp_
         wait_until(lambda: "that is up: 3 DRAINING" in run(*check, "Stock").out)
         assert run(*check, "Stock").status == 1
         assert callees(answers)
-    assert "the centers adjust it" in operator("weight", last, "2").out
-    assert "weight 2, share 5 %" in operator("share", last, "5%").out
-    assert operator("share", last, "--reset", "--json").json["share_percent"] == 0
-    assert operator("resume", last, "--reset", "--json").json["weight"] == 1
+
+
+def test_each_command_changes_a_running_server(serve, run, tmp_path):
+    ops = tokens(tmp_path, "ops")
+    address = serve(admins="ops", token_file=ops).address
+
+    def operator(command, *words):
+        return run(command, address, *words, "--token-file", ops)
+
+    assert operator("drain", "--force", "--json").json["drained"] is True
+    assert "the centers adjust it" in operator("weight", "2").out
+    assert "drained, weight 2, share 5 %" in operator("share", "5%").out
+    assert operator("share", "--reset", "--json").json["share_percent"] == 0
+    resumed = operator("resume", "--reset", "--json").json
+    assert (resumed["drained"], resumed["weight"]) == (False, 1)
 
 
 @pytest.mark.parametrize(
@@ -132,11 +144,13 @@ def test_a_wrong_command_line_is_explained(run, words, text):
     assert (outcome.status, text in outcome.err) == (2, True)
 
 
+@pytest.mark.slow
 def test_a_command_sent_to_a_center_is_explained(cluster, run):
     outcome = run("drain", cluster.address(1))
     assert (outcome.status, "is a center" in outcome.err) == (2, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("balancer", ["p2c", "round_robin"])
 def test_a_canary_gets_its_share(cluster, serve, balancer):
     *_, canary = serve(), serve(weight=4), serve(share_percent=5)
@@ -147,6 +161,7 @@ def test_a_canary_gets_its_share(cluster, serve, balancer):
     assert 0.035 < counts[canary.address] / 8000 < 0.065  # six standard deviations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("centers", [3])
 def test_a_service_is_removed_without_a_failed_call(cluster, serve):
     leaves, stays = serve(), serve()
@@ -157,6 +172,7 @@ def test_a_service_is_removed_without_a_failed_call(cluster, serve):
         assert callees(prompt) == callees(late) == {stays.address}
 
 
+@pytest.mark.slow
 def test_a_removed_service_is_redirected_under_its_short_name(serve):
     server = serve()
     server.add_object(Stock(), "shop.Orders")
@@ -166,6 +182,7 @@ def test_a_removed_service_is_redirected_under_its_short_name(serve):
     server.add_object(Stock(), "shop.Orders")
 
 
+@pytest.mark.slow
 def test_a_server_with_many_services_can_be_not_ready(cluster, serve):
     server = serve()
     for number in range(250):
@@ -175,6 +192,7 @@ def test_a_server_with_many_services_can_be_not_ready(cluster, serve):
     wait_until(lambda: [each.services for each in cluster.map(1).servers] == [()])
 
 
+@pytest.mark.slow
 def test_several_processes_are_steered_as_one(cluster, serve, run, tmp_path):
     ops, address = tokens(tmp_path, "ops"), f"{HOST}:9710"
     settings = {"registry": cluster.target(), "admins": "ops", "token_file": ops}
@@ -211,6 +229,7 @@ def test_several_processes_are_steered_as_one(cluster, serve, run, tmp_path):
     assert "share by ops" in parent.log.read_text()
 
 
+@pytest.mark.slow
 def test_a_drain_waits_for_the_handlers_of_all_processes_whose_callers_have_left(run, tmp_path):
     ops, address = tokens(tmp_path, "ops"), f"{HOST}:9720"
     parent = Parent(tmp_path, address, {"admins": "ops", "token_file": ops}).start()

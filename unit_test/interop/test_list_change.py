@@ -14,7 +14,7 @@ from libevrpc import RpcClient, RpcError, RpcServer
 from unit_test.interop.clusters import CALM, Cluster, wait_until
 from unit_test.interop.echo_process import Echo
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+pytestmark = pytest.mark.live
 
 
 PAUSE_S = 0.01
@@ -101,6 +101,7 @@ def agreed(cluster: Cluster, staying: list[int], leaving: list[int]) -> bool:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "steps",
     [
@@ -129,6 +130,7 @@ def test_calls_go_on_while_the_list_changes(tmp_path: Path, steps: list[list[int
         assert not load.failures
 
 
+@pytest.mark.slow
 def test_a_center_that_comes_back_with_the_old_list_changes_nothing(tmp_path: Path) -> None:
     with Cluster(tmp_path, settings=CALM) as cluster, echo_server(cluster) as server:
         cluster.leader()
@@ -149,6 +151,7 @@ def test_a_center_that_comes_back_with_the_old_list_changes_nothing(tmp_path: Pa
         cluster.await_servers(server.address)
 
 
+@pytest.mark.slow
 def test_a_center_of_an_earlier_change_counts_for_nothing_when_its_list_comes_again(
     tmp_path: Path,
 ) -> None:
@@ -171,6 +174,7 @@ def test_a_center_of_an_earlier_change_counts_for_nothing_when_its_list_comes_ag
         assert not status.leader, "the list of the first generation is not that of the third"
 
 
+@pytest.mark.slow
 def test_a_list_that_was_edited_by_mistake_is_refused(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.leader()
