@@ -27,9 +27,11 @@ if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.* pyproject.toml libevrpc/n
   if [ "$releases" = oldest ]; then
     .venv/bin/python tools/checks/oldest_releases.py "$version" >"$venv/constraints.txt"
   fi
+  # Only `make check` in .venv runs import-linter, which would forbid the oldest release of rich.
+  echo import-linter >"$venv/excluded.txt"
   # If the newest grpcio has no wheel for this Python, an older one must do: a build takes too long.
   .venv/bin/uv pip install --quiet --python "$venv" --constraint "$venv/constraints.txt" \
-    --only-binary grpcio --only-binary grpcio-tools \
+    --excludes "$venv/excluded.txt" --only-binary grpcio --only-binary grpcio-tools \
     --editable ".[$extras]" >&2
   touch "$venv/.installed"
 fi
