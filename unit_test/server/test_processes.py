@@ -190,7 +190,9 @@ def test_a_frozen_child_reads_a_first_request_before_it_closes_an_old_connection
     child = psutil.Process(parent.pids()[0])
     with contextlib.closing(Raw(parent.ask("server.process_addresses")[0])) as peer:
         own = peer.sock.getsockname()
-        wait_until(lambda: any(each.raddr == own for each in child.net_connections()))
+        wait_until(
+            lambda: any((x.pid, x.raddr) == (child.pid, own) for x in psutil.net_connections())
+        )
         child.suspend()
         wait_until(lambda: child.status() == psutil.STATUS_STOPPED)
         peer.send(b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n")
