@@ -143,7 +143,8 @@ def test_an_idle_server_gets_its_loop_back_and_keeps_no_descriptor():
         for _ in range(3):
             site.hand_over()
             wait_until(lambda: site.loop.poller.at_home)
-        wait_until(lambda: len(os.listdir("/proc/self/fd")) == descriptors)
+        # The first count has one more if asyncio had the loop then. A leak would add three.
+        wait_until(lambda: len(os.listdir("/proc/self/fd")) <= descriptors)
 
 
 @pytest.mark.slow
