@@ -111,9 +111,7 @@ $(VENV)/.collected: $(STAMP)
 	@$(BIN)/python -m pytest --collect-only >/dev/null || true  # the run itself reports errors
 	@touch $@
 
-# MARKS selects among the tests of SUITE, as pytest's -m does.
-test: MARKS = $(if $(COVERAGE),,not slow)
-test-full: MARKS =
+test: SUITE += $(if $(COVERAGE),,-m 'not slow')
 test: MINUTES = $(if $(COVERAGE),twenty-five,four)
 test-full: MINUTES = twenty-five
 # The sample with a model adds no coverage, and needs a download.
@@ -125,7 +123,7 @@ test test-full: $(VENV)/.collected
 	@$(if $(ARGS),,echo 'running the tests: up to $(MINUTES) minutes on two cores' >&2)
 	@$(if $(COVERAGE),$(BIN)/coverage erase)
 	@$(if $(COVERAGE),LIBEVRPC_PURE=1 $(BIN)/coverage run,$(BIN)/python) -m pytest -p tools.checks.coverage_gate \
-	  -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(or $(ARGS),$(SUITE) -m '$(MARKS)')
+	  -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(or $(ARGS),$(SUITE))
 
 test-plane: $(STAMP)
 	@tools/checks/test_plane.sh $(ARGS)
