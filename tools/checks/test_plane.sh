@@ -39,8 +39,9 @@ if [ $# = 0 ]; then
   fi
   oldest=$(tools/checks/venv_for.sh 3.11)
   require_plane "$oldest"
-  # `make test-released` runs every setup of a contract suite on the data plane.
-  "$oldest" "${pytest[@]}" -m 'slow and live' unit_test/{call,native} \
+  # `make test` runs the quick tests on the data plane.
+  "$oldest" "${pytest[@]}" -m 'slow and (live or virtual)' unit_test/{call,contract,native} \
+    --ignore unit_test/contract/test_run.py \
     unit_test/server/test_{fork_safety,overload,processes,shortcuts,workers}.py
   # These depend most on the interpreter: on its C API, its futures, asyncio and its bytecode.
   newest=$(tools/checks/venv_for.sh 3.15)

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Run the tests on free-threaded Python that need no grpcio, which has no wheel there, and that depend
 # most on threads: the contract suite, the races, the codecs in C and the handover of loops.
-# The contract suite leaves out its plain setup: the other two add TLS and interceptors to its calls.
 # Usage: tools/checks/test_threads.sh PYTHON [pytest arguments]   (with arguments: only these)
 set -euo pipefail
 python=$(tools/checks/venv_for.sh "$1")
@@ -13,5 +12,5 @@ echo "$state"
 [[ $state = *$'data plane: C for frames and headers\nGIL: off' ]]
 
 [ $# != 0 ] || set -- unit_test/{contract,native,parallel,races} --ignore unit_test/contract/test_run.py \
-  unit_test/server/test_{asyncio_reads,stuck,workers}.py -k 'not (contract and plain-)'
+  unit_test/server/test_{asyncio_reads,stuck,workers}.py
 "$python" -m pytest -q -n 3 --dist loadgroup --no-loadscope-reorder "$@"
