@@ -12,7 +12,7 @@ from unit_test.support.releases import python_with, unpacked
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 PROGRAM = """
-import contextlib, dataclasses, json, random, sys
+import contextlib, dataclasses, json, random, sys, traceback
 from datetime import timedelta
 from typing import Annotated, Any
 import libevrpc, msgpack, pydantic
@@ -67,15 +67,22 @@ for name, hint, value, content_type in cases():
         readers[key] = codec, content_type, hint, value, repr(value)
 print(json.dumps(written), flush=True)
 
-for line in sys.stdin:
-    others = json.loads(line)
+def read(others):
     for key, (codec, content_type, hint, value, shown) in readers.items():
         if key in others:
             theirs = bytes.fromhex(others[key])
             assert repr(codec.decode(theirs, content_type)) == shown, key
             if key.startswith("union 0 2002"):  # as `result=` of a call by name reads it
                 assert converter(hint)(msgpack.unpackb(theirs)) == value
-    print("read", flush=True)
+
+for line in sys.stdin:
+    try:
+        read(json.loads(line))
+    except Exception:  # The process must go on, since the next test uses it too.
+        traceback.print_exc()
+        print("failed", flush=True)
+    else:
+        print("read", flush=True)
 """
 
 
