@@ -1,4 +1,4 @@
-# `make help` lists the targets. Everything is built in .venv.
+# `make help` lists the targets. Python packages are installed in .venv or a .venv-* folder.
 
 VENV   := .venv
 BIN    := $(VENV)/bin
