@@ -99,7 +99,9 @@ class MethodContract:
         self.name = name
         self.function = function
         self.doc = inspect.getdoc(function) or ""
-        parameters = list(signature_of(function).parameters.values())[not is_static :]
+        parameters = list(signature_of(function).parameters.values())
+        if not is_static:
+            parameters = parameters[1:]  # without `self` or `cls`
         self.signature = inspect.Signature([p for p in parameters if p.name != "controller"])
         self._types = types
         self.hints: dict[str, Any] = {}

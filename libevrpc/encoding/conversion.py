@@ -113,7 +113,8 @@ class _Builder:
         if kind in _BASIC:
             return partial(_basic, kind)
         if kind in UNIONS and len(args) == 2 and NoneType in args:
-            return partial(_optional, self.build(args[args[0] is NoneType]))
+            [present] = (each for each in args if each is not NoneType)
+            return partial(_optional, self.build(present))
         if kind in _LISTS or (kind is tuple and args[1:] == (...,)):
             make, item = tuple if kind is tuple else list, args[0] if args else Any
             return partial(_list, hint, make, _strings_that_fit(kind, item), self.build(item))
