@@ -1,4 +1,4 @@
-# `make help` lists the targets. Python packages are installed in .venv or a .venv-* folder.
+# `make help` lists the targets. None of them installs a package in the system's Python.
 
 VENV   := .venv
 BIN    := $(VENV)/bin
