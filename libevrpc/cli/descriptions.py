@@ -48,6 +48,32 @@ def describe(
     return response
 
 
+def describe_for_call(
+    client: RpcClient, service: str, method: str
+) -> internal_pb2.DescribeResponse:
+    """Return a description of the service, from a server that has the method if there is one.
+
+    During a rolling deploy only some servers have a new method or service. Raises as `describe`.
+    """
+
+    def has_method(answer: internal_pb2.DescribeResponse | RpcError) -> bool:
+        services = () if isinstance(answer, RpcError) else answer.services
+        return any(each.name == method for described in services for each in described.methods)
+
+    def ask_all_servers() -> internal_pb2.DescribeResponse | None:
+        request = internal_pb2.DescribeRequest(service=service)
+        answers = client.stub(_INTERNAL).Describe.broadcast(request, mode="all")
+        return next(filter(has_method, answers.values()), None)
+
+    try:
+        first = describe(client, service)
+    except RpcError as exc:
+        if exc.errno == Errno.NO_SERVICE and (found := ask_all_servers()):
+            return found
+        raise
+    return first if has_method(first) else ask_all_servers() or first
+
+
 def described_service(response: internal_pb2.DescribeResponse) -> ServiceDescriptor:
     """Return the descriptor of the only service in a server's description.
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import importlib.util
 import io
 import json
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from libevrpc import ServerController
+from libevrpc import RpcServer, ServerController
 from libevrpc.cli.main import main
 from libevrpc.cli.output import ExitStatus
 from libevrpc.gen import internal_pb2
@@ -93,6 +94,32 @@ def test_an_unknown_service_or_method_names_those_there_are(run: Any, serving: A
     assert "echo.EchoService" in done.json["error"]["text"]
     assert "methods: Echo" in run("call", serving.address, "EchoService/Nope").err
     assert "methods: Sum" in run("call", serving.address, "Foo/Nope").err.replace("add, ", "")
+
+
+class OldTariff:
+    def price(self) -> int:
+        return 1
+
+
+class NewTariff(OldTariff):
+    def zones(self) -> int:
+        return 3
+
+
+@pytest.mark.parametrize("method", ["Tariff.zones", "Added.zones"])
+def test_during_a_deploy_a_server_with_the_new_method_or_service_is_found(run: Any, method: str):
+    *old, new = servers = [RpcServer("127.0.0.1:0") for _ in range(4)]
+    for server in old:
+        server.add_object(OldTariff(), "Tariff")
+    for name in ("Tariff", "Added"):
+        new.add_object(NewTariff(), name)
+    with ExitStack() as running:
+        addresses = [running.enter_context(each).address for each in servers]
+        target = f"list://{','.join([*addresses, dead_address()])}"
+        for _ in range(5):  # Each run asks a random server first.
+            done = run("call", target, method)
+            assert (done.out, done.err) == ("3\n", "")
+        assert "no method 'nope'; methods: price" in run("call", target, "Tariff.nope").err
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from libevrpc.cli.clients import open_client
 from libevrpc.cli.descriptions import (
     compiled_service,
     describe,
+    describe_for_call,
     described_service,
     method_of,
     refuse_service,
@@ -227,12 +228,12 @@ def _ask_description(
     client: RpcClient, found: FoundService, given: argparse.Namespace
 ) -> DescribeResponse:
     """Return a server's description of the service. See `prepare`."""
-    service, _ = split_method(given.method)
+    service, method = split_method(given.method)
     target = parse_target(found.target)
     same = found.servers == found.target
     with nullcontext(client) if same else open_client(found.servers, given) as asked:
         try:
-            return describe(asked, service)
+            return describe_for_call(asked, service, method)
         except RpcError as exc:
             if exc.errno != Errno.NO_SERVICE:
                 raise
@@ -243,7 +244,7 @@ def _ask_description(
     # other servers, or fails with the reason why the map is old.
     listed = find_servers(target, target.service, given)
     with open_client(f"list://{','.join(listed)}", given) as asked:
-        return describe(asked, service)
+        return describe_for_call(asked, service, method)
 
 
 def _protobuf_call(method: MethodDescriptor, data: Any) -> ProtobufCall:
