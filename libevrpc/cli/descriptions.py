@@ -56,19 +56,20 @@ def describe_for_call(
     During a rolling deploy only some servers have a new method or service. Raises as `describe`.
     """
 
-    def has_method(answer: internal_pb2.DescribeResponse | RpcError) -> bool:
-        services = () if isinstance(answer, RpcError) else answer.services
-        return any(each.name == method for described in services for each in described.methods)
+    def has_method(answer: internal_pb2.DescribeResponse) -> bool:
+        return any(each.name == method for found in answer.services for each in found.methods)
 
     def ask_all_servers() -> internal_pb2.DescribeResponse | None:
         request = internal_pb2.DescribeRequest(service=service)
         answers = client.stub(_INTERNAL).Describe.broadcast(request, mode="all")
-        return next(filter(has_method, answers.values()), None)
+        described = [each for each in answers.values() if not isinstance(each, RpcError)]
+        return max(described, key=has_method, default=None)
 
     try:
         first = describe(client, service)
     except RpcError as exc:
-        if exc.errno == Errno.NO_SERVICE and (found := ask_all_servers()):
+        # Without endpoints the error is a registry's, and a broadcast would wait for servers.
+        if exc.errno == Errno.NO_SERVICE and client.endpoints() and (found := ask_all_servers()):
             return found
         raise
     return first if has_method(first) else ask_all_servers() or first

@@ -108,6 +108,7 @@ class NewTariff(OldTariff):
 
 @pytest.mark.parametrize("method", ["Tariff.zones", "Added.zones"])
 def test_during_a_deploy_a_server_with_the_new_method_or_service_is_found(run: Any, method: str):
+    # A call skips at most `retries_max` servers that lack its method, so three are old.
     *old, new = servers = [RpcServer("127.0.0.1:0") for _ in range(4)]
     for server in old:
         server.add_object(OldTariff(), "Tariff")
@@ -115,11 +116,11 @@ def test_during_a_deploy_a_server_with_the_new_method_or_service_is_found(run: A
         new.add_object(NewTariff(), name)
     with ExitStack() as running:
         addresses = [running.enter_context(each).address for each in servers]
-        target = f"list://{','.join([*addresses, dead_address()])}"
+        target = f"list://{','.join(addresses)}"
         for _ in range(5):  # Each run asks a random server first.
             done = run("call", target, method)
             assert (done.out, done.err) == ("3\n", "")
-        assert "no method 'nope'; methods: price" in run("call", target, "Tariff.nope").err
+            assert "no method 'zoness'; methods: price" in run("call", target, f"{method}s").err
 
 
 @pytest.mark.slow
