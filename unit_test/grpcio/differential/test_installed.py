@@ -70,6 +70,8 @@ def in_flight(library, kind):
     begun, may_end = threading.Event(), threading.Event()
     wait = handler(kind, lambda *_: begun.set() or may_end.wait(WAIT_S))
     with serving(grpc, M=wait) as site, connect(library, site.address) as channel:
+        # A connection that ends before the client has read from it counts as never established.
+        assert outcome(channel, method="/t.T/Absent") == "UNIMPLEMENTED"
         try:
             call = begin(channel, kind)
             assert begun.wait(WAIT_S)
@@ -122,10 +124,15 @@ def test_a_server_that_closes_the_connection(library, greeting, phrase):
 
 @kinds
 def test_a_server_that_stops(library, kind):
+    phrases = "Cancelling all calls|Socket closed"
+    if library is grpc:
+        # If grpcio meets the closed connection before it has read the server's GOAWAY, it reports
+        # the error of the system call, as in "Stream removed (sendmsg: Broken pipe (32))".
+        phrases += "|sendmsg:|recvmsg:"
     with in_flight(library, kind) as (_, call, server):
         server.stop(None)
         assert call.code() is grpc.StatusCode.UNAVAILABLE
-        assert re.search("Cancelling all calls|Socket closed", call.details())
+        assert re.search(phrases, call.details())
 
 
 @pytest.mark.parametrize("options", [(), ROUND_ROBIN])
