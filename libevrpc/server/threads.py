@@ -135,7 +135,10 @@ class ServerThreads:
 
     def start_runner(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         """Run async handlers on this loop, or on a new one, unless they have one already."""
-        from libevrpc.server.executors.coroutines import CoroutineRunner  # loads asyncio
+        # These imports load asyncio. A busy pool thread would otherwise import `asyncio_handover`
+        # between two calls, which delays them and fails in a process without a free descriptor.
+        from libevrpc.server.executors import asyncio_handover  # noqa: F401
+        from libevrpc.server.executors.coroutines import CoroutineRunner
 
         with self._runner_lock:
             if self.runner is None and not self._ended:

@@ -170,6 +170,26 @@ def test_a_typed_client_imports_only_what_it_uses_and_all_of_it_before_its_call(
     assert not among(found, (*UNUSED_WITHOUT_A_REGISTRY, *unused))
 
 
+ASYNC_CALLS = """import logging, libevrpc
+class Echo:
+    async def echo(self): ...
+server = libevrpc.RpcServer("127.0.0.1:0", asyncio_reads=True)
+server.add_object(Echo())
+with server, libevrpc.RpcClient(server.address) as client:
+    client.call("Echo.echo")
+    before = set(logging.root.manager.loggerDict)
+    for _ in range(500):
+        client.call("Echo.echo")
+    assert not (made := logging.root.manager.loggerDict.keys() - before), made
+"""
+
+
+@pytest.mark.slow
+def test_a_server_that_becomes_busy_makes_no_logger() -> None:
+    """A logger from another thread can fail any test: pytest 9 lists the loggers without a lock."""
+    assert "libevrpc.server.executors.asyncio_handover" in modules_of(ASYNC_CALLS)
+
+
 @pytest.mark.slow
 def test_a_client_of_centers_imports_only_its_own_end_of_that_registry() -> None:
     # A client connects at its first call, so nothing is sent to this address.

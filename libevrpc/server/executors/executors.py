@@ -224,6 +224,7 @@ class Executors:
         if isinstance(self._handover, _Handover):
             self._handover.note_tasks(tasks)
             return
+        # This only finds the class: `ServerThreads.start_runner` has loaded the module.
         from libevrpc.server.executors.asyncio_handover import AsyncioHandover
 
         try:
