@@ -1,6 +1,7 @@
 """The internals of Python and of libraries still behave as ARCHITECTURE.md says that we need."""
 
 import asyncio
+import concurrent.futures.thread
 import contextvars
 import decimal
 import multiprocessing
@@ -55,6 +56,13 @@ def test_thread_pool(initializer):
         calls, settings = translate(pool, None, None, on_loop=False)
     assert settings["workers"] == 7
     assert calls.pool is (pool if initializer else None)
+
+
+def test_threads_of_a_pool():
+    with ThreadPoolExecutor(7) as pool:
+        thread = pool.submit(threading.current_thread).result()
+        assert (pool._threads, pool._max_workers) == ({thread}, 7)  # noqa: SLF001
+        assert thread in concurrent.futures.thread._threads_queues  # noqa: SLF001
 
 
 def test_schemas_of_pydantic():

@@ -23,6 +23,7 @@ from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
 from libevrpc.server.executors.executors import calls_of
 from libevrpc.server.executors.forecast import Forecast
 from libevrpc.server.executors.workers import WorkerPool
+from libevrpc.server.monitoring.stacks import thread_stacks
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.monitoring.watch import StuckWatch
 from libevrpc.server.ports import Sockets
@@ -246,7 +247,8 @@ class ServerThreads:
         with self._runner_lock:
             self._ended = True
         if self.runner is not None:
-            self.runner.stop(join_s())
+            abandoned = self.runner.stop(join_s())
+            _log_loop_end(self.runner.cut_off, abandoned)
         self._policy.callbacks.finish(join_s())
 
     def _drain(
@@ -322,16 +324,29 @@ def _kind_of(call: ServerCall) -> str:
     return f"of {call.entry.label} ({state}{', one-way' * call.request.oneway})"
 
 
+def _listed(kinds: Counter[str]) -> str:
+    return ", ".join(f"{count} {kind}" for kind, count in kinds.most_common(_KINDS_LOGGED))
+
+
 def _log_cut_off(calls: Collection[ServerCall], drain_s: float, is_hurried: bool) -> None:
     """Log the work that a stop gives up, by its methods."""
-    kinds = Counter(map(_kind_of, calls))
-    named = ", ".join(f"{count} {kind}" for kind, count in kinds.most_common(_KINDS_LOGGED))
+    named = _listed(Counter(map(_kind_of, calls)))
     when = "at once" if is_hurried else f"after drain_s = {drain_s:g}"
     # A program that asks for a stop without a drain expects failed calls. The loss of a one-way
     # call is still a warning, because no caller learns of it.
     is_expected = (is_hurried or not drain_s) and not any(call.request.oneway for call in calls)
     level = logging.INFO if is_expected else logging.WARNING
     log.log(level, "the stop cuts off calls %s calls=%d: %s", when, len(calls), named)
+
+
+def _log_loop_end(tasks: Counter[str], threads: list[threading.Thread]) -> None:
+    """Log the tasks that the end of the asyncio loop cancels, and the threads that it leaves."""
+    if tasks:
+        log.warning("the stop cancels tasks=%d: %s", tasks.total(), _listed(tasks))
+    if threads:
+        stacks = thread_stacks([each.ident or 0 for each in threads]).values()
+        places = Counter(f"in {' < '.join(stack)}" for stack in stacks)
+        log.warning("the stop abandons threads=%d: %s", len(threads), _listed(places))
 
 
 def _wait_for_all(

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Sequence
 from functools import partial
 
+from libevrpc.clock import monotonic_s
 from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.executors.loop_threads import END_MIN_S, LoopThreads
 
 _CLEAN_UP_S = 1.0
 """How long a stop waits for a handler that it has cancelled, before stop hooks run."""
@@ -26,9 +29,19 @@ class CoroutineRunner:
         tasks: of the calls whose handlers may be running. On the loop.
         thread: the id of the loop's thread.
         may_make_turns: False once an `AsyncioHandover` has found an unsafe signal handler.
+        cut_off: how many tasks of each of the program's functions `stop` has cancelled.
     """
 
-    __slots__ = ("_stopped", "_thread", "loop", "may_make_turns", "tasks", "thread")
+    __slots__ = (
+        "_loop_threads",
+        "_stopped",
+        "_thread",
+        "cut_off",
+        "loop",
+        "may_make_turns",
+        "tasks",
+        "thread",
+    )
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
         self.loop = loop or _new_loop()
@@ -37,7 +50,9 @@ class CoroutineRunner:
         self._stopped = False
         self._thread: threading.Thread | None = None
         self.thread = threading.get_ident()
+        self.cut_off: Counter[str] = Counter()
         if loop is None:
+            self._loop_threads = LoopThreads(self.loop)
             self._thread = threading.Thread(target=self._run, name="libevrpc-asyncio", daemon=True)
             self._thread.start()
 
@@ -99,14 +114,21 @@ class CoroutineRunner:
             self.loop.call_soon_threadsafe(wait)
             ended.wait(timeout_s)
 
-    def stop(self, timeout_s: float) -> None:
-        """End an own loop. For any other thread."""
+    def stop(self, timeout_s: float) -> list[threading.Thread]:
+        """End an own loop; return the threads that it abandons. For any other thread."""
         with contextlib.suppress(RuntimeError):
             self.loop.call_soon_threadsafe(self._end)
-        if self._thread is not None:
-            self._thread.join(timeout_s)
+        if self._thread is None:
+            return []
+        until_s = monotonic_s() + timeout_s
+        self._thread.join(max(timeout_s, END_MIN_S))
+        if busy := self._loop_threads.stop(until_s):  # The loop then only waits for them.
+            return busy
+        return [self._thread] if self._thread.is_alive() else []
 
     def _cancel_all(self) -> None:
+        if self._thread is not None:
+            self._loop_threads.make_room()
         for call, task in self.tasks.items():
             call.cancelled = True  # so that it is not logged as a failure of its handler
             task.cancel()
@@ -124,6 +146,8 @@ class CoroutineRunner:
                 # A handler may also stop the loop.
                 with contextlib.suppress(SystemExit, KeyboardInterrupt):
                     runner.get_loop().run_forever()
+            # The runner cancels the remaining tasks when it closes.
+            self.cut_off = Counter(filter(None, map(_work_of, asyncio.all_tasks(self.loop))))
 
     @accelerated
     def after_first_steps(self, calls: Sequence[ServerCall]) -> None:
@@ -164,6 +188,15 @@ def result_on(loop: asyncio.AbstractEventLoop, awaitable: Awaitable[object]) -> 
     if error is not None:
         raise error
     return result
+
+
+def _work_of(task: asyncio.Task[object]) -> str:
+    """Return the function of a task, or "" if the task is libevrpc's or was cancelled before."""
+    coroutine = task.get_coro()
+    frame = getattr(coroutine, "cr_frame", None)
+    if task.cancelling() or (frame and frame.f_globals.get("__name__", "").startswith("libevrpc.")):
+        return ""
+    return getattr(coroutine, "__qualname__", task.get_name())
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
