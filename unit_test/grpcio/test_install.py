@@ -381,8 +381,10 @@ def test_the_registry_comes_from_the_environment(run, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("before_stop", ["", "pool.shutdown(wait=False)"])
-def test_the_exit_waits_for_a_handler_that_the_stop_has_left(run, before_stop):
+@pytest.mark.parametrize(
+    ("initializer", "before_stop"), [(None, ""), (None, "pool.shutdown(wait=False)"), ("int", "")]
+)
+def test_the_exit_waits_for_a_handler_that_the_stop_has_left(run, initializer, before_stop):
     program = f"""
         import atexit, threading, time
         begun, stopped = threading.Event(), threading.Event()
@@ -393,7 +395,8 @@ def test_the_exit_waits_for_a_handler_that_the_stop_has_left(run, before_stop):
             time.sleep(0.2)  # An exit that does not wait comes in this time.
             print("handler")
 
-        server = grpc.server(pool := ThreadPoolExecutor(2), handlers(slow))
+        pool = ThreadPoolExecutor(2, initializer={initializer})
+        server = grpc.server(pool, handlers(slow))
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         atexit.register(print, "exit")
@@ -407,6 +410,51 @@ def test_the_exit_waits_for_a_handler_that_the_stop_has_left(run, before_stop):
         """
     ours, _ = run(HELPERS, program, command=(*RUN, "--edition", "0.4"))
     assert ours == run(HELPERS, program, command=())[0] == ["stop", "handler", "exit"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "serving",
+    [
+        "server = grpc.server(Daemons(), handlers(blocked))",
+        "server = grpc.aio.server(Daemons(), handlers(blocked))",
+        "blocked.experimental_thread_pool = Daemons();"
+        " server = grpc.server(ThreadPoolExecutor(2), handlers(blocked))",
+    ],
+    ids=["plain", "async", "pool of a handler"],
+)
+def test_the_exit_leaves_a_cancelled_handler_on_a_daemon_thread(run, serving):
+    program = f"""
+        import atexit, inspect, threading
+        from concurrent.futures import Future
+        begun = threading.Event()
+
+        class Daemons(ThreadPoolExecutor):
+            def submit(self, *job):
+                threading.Thread(target=job[0], args=job[1:], daemon=True).start()
+                return Future()
+
+        def blocked(request, context):
+            begun.set()
+            threading.Event().wait()
+
+        async def done(result):
+            return await result if inspect.isawaitable(result) else result
+
+        async def main():
+            {serving}
+            port = server.add_insecure_port("127.0.0.1:0")
+            await done(server.start())
+            with grpc.insecure_channel(f"127.0.0.1:{{port}}") as channel:
+                future = channel.unary_unary("/t.T/M").future(b"")
+                print(await asyncio.to_thread(begun.wait, 20))
+                await done(server.stop(0))
+
+        atexit.register(print, "exit")
+        asyncio.run(main())
+        """
+    ours, _ = run(HELPERS, program, command=(*RUN, "--edition", "0.4"))
+    assert ours == run(HELPERS, program, command=())[0] == ["True", "exit"]
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import threading
 from collections.abc import AsyncIterable, AsyncIterator, Callable
-from concurrent.futures import Executor, Future
+from concurrent.futures import FIRST_COMPLETED, Executor, Future, wait
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -96,6 +96,7 @@ class Runner:
         self._streams = streams_of(handler)
         self._compression = options.compression
         self._is_installed = options.is_installed
+        self._handlers_left = options.handlers_left
         self._function: Function = getattr(handler, _FUNCTION_NAMES[self._streams])
         self.is_async = options.on_loop and is_async(self._function)
         self._plain_context = MigrationContext if options.on_loop else ServicerContext
@@ -129,7 +130,9 @@ class Runner:
         future.add_done_callback(lambda _: done.set())
         if call.add_end_hook(done.set):  # a pool that is shut down may drop the job
             done.wait()
-        if future.cancel():
+        if not (future.cancel() or future.done()):  # The call has ended before its handler.
+            wait([future, self._handlers_left], return_when=FIRST_COMPLETED)
+        if future.cancelled() or not future.done():
             raise call.cancel_error()
         try:
             return future.result()

@@ -23,7 +23,7 @@ from libevrpc.grpc.options import Options
 from libevrpc.grpc.serving.credentials import ServerCredentials
 from libevrpc.grpc.serving.exposure import Exposure
 from libevrpc.grpc.serving.methods import Handler, Methods
-from libevrpc.grpc.serving.options import beneath, translate
+from libevrpc.grpc.serving.options import CallOptions, beneath, translate
 from libevrpc.grpc.serving.own_health import CHECK, ready_check_of
 from libevrpc.grpc.serving.ports import AddedPorts
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
@@ -92,8 +92,7 @@ class Host(RpcServer):
             self._withhold_descriptions()
         may_leave = is_installed and self.settings.processes == 1  # A child outlives its handlers.
         if may_leave and Rule.INSTALLED_STOP_LEAVES_HANDLERS.holds(outside.edition):
-            replaced_pool = pool if calls.pool is None else None
-            self.parts.threads.leave_handlers = partial(_wait_elsewhere, replaced_pool)
+            self.parts.threads.leave_handlers = partial(_wait_elsewhere, calls)
         # The handlers may authenticate callers too, so error texts are shown only on request.
         if not (self._asked.monitor_pages or settings.get("monitor_pages")):
             self.parts.own_pages.shows_error_texts = False
@@ -301,15 +300,17 @@ class ServerBase:
         return self._rpc_host_.add_port(address, server_credentials)
 
 
-def _wait_elsewhere(pool: Executor | None, wait: Callable[[], object]) -> None:
+def _wait_elsewhere(calls: CallOptions, wait: Callable[[], object]) -> None:
     """Let the program's exit, and the shutdown of its pool, `wait` for the handlers of a stop.
 
     grpcio's stop waits for the ends of the calls, and not for their handlers (`_stop_serving` in
-    its `_server.py`). Those go on in the pool, whose threads Python joins at the exit.
+    its `_server.py`). Those go on in the pool, whose threads Python joins at the exit. An executor
+    that runs handlers itself may have daemon threads, so the workers no longer wait for it.
     """
-    if pool is not None:
+    calls.handlers_left.set_result(None)
+    if calls.pool is None and calls.given_pool is not None:
         with contextlib.suppress(RuntimeError):  # It has been shut down.
-            pool.submit(wait)
+            calls.given_pool.submit(wait)
             return
     try:
         threading.Thread(target=wait, name="libevrpc-handlers", daemon=False).start()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from concurrent.futures import Executor, ThreadPoolExecutor
-from dataclasses import dataclass
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
 from typing import Any
 
 from libevrpc.config.rules import FRAME_BYTES_MAX, KIB, SPAN_MAX_S
@@ -47,6 +47,7 @@ class CallOptions:
         is_installed: `install` has made the server, so it follows grpcio where programs of
             `libevrpc.grpc` may rely on a difference.
         converts_json: a request in JSON is converted before the deserializer gets it.
+        handlers_left: done once a stop has left the cancelled handlers to their pools.
     """
 
     receive_bytes_max: int
@@ -57,6 +58,7 @@ class CallOptions:
     on_loop: bool
     is_installed: bool = False
     converts_json: bool = True
+    handlers_left: Future[None] = field(default_factory=Future)
 
 
 def translate(
