@@ -24,7 +24,7 @@ from libevrpc.grpc.serving import exposure
 from libevrpc.protocols.prpc.codec import encode_request
 from unit_test.grpcio.differential.oracle import outcome
 from unit_test.support.grpcio_installed import installed  # noqa: F401 - a fixture
-from unit_test.support.grpcio_servers import Site, fixed, handler, no_leak  # noqa: F401 - a fixture
+from unit_test.support.grpcio_servers import KINDS, Site, fixed, handler, looked_up, no_leak  # noqa: F401 - a fixture
 from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
@@ -235,6 +235,39 @@ def test_a_missing_method_is_refused_as_by_grpcio(start, path):
         return call.code(), call.details(), tuple(call.trailing_metadata())
 
     assert refusal(start("0.4")) == refusal(start("0.4", grpc)) != refusal(start("0.3"))
+
+
+class Passing(grpc.ServerInterceptor):
+    def intercept_service(self, continuation, handler_call_details):
+        return continuation(handler_call_details)
+
+
+class AioPassing(grpc.aio.ServerInterceptor):
+    async def intercept_service(self, continuation, handler_call_details):
+        return await continuation(handler_call_details)
+
+
+@pytest.mark.parametrize("aio", [False, True])
+@pytest.mark.parametrize("intercepts", [False, True], ids=["generic handler", "interceptor"])
+def test_a_method_that_a_look_up_misses_is_refused_as_by_grpcio(
+    installed,  # noqa: F811
+    monkeypatch,
+    aio,
+    intercepts,
+):
+    def refusals(library):
+        with contextlib.ExitStack() as stack:
+            site = Site(library, stack)
+            handlers = (fixed if intercepts else looked_up)(M=handler("unary_unary", print))
+            interceptors = [AioPassing() if aio else Passing()] if intercepts else []
+            site.serve(handlers, aio=aio, interceptors=interceptors)
+            paths = "/t.T/Other", "/shop.Shop/Buy", "/T/M", "/evrpc.Internal/Ping"
+            calls = [site.call(kind, method=path)[1] for kind in KINDS for path in paths]
+            return {(each.code(), each.details(), *each.trailing_metadata()) for each in calls}
+
+    monkeypatch.setenv("LIBEVRPC_EDITION", "0.4")
+    expected = {(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")}
+    assert refusals(installed) == refusals(grpc) == expected
 
 
 def test_a_refusal_over_prpc_names_no_service_even_after_a_change(start):

@@ -17,7 +17,7 @@ from libevrpc.grpc.serving.contexts import Convert, metadata_of, path_of
 from libevrpc.grpc.serving.handlers import Runner, deserialize, serialize, streams_of
 from libevrpc.grpc.serving.options import CallOptions
 from libevrpc.observe.failures import get_logger
-from libevrpc.protocols.engine import NotServedError
+from libevrpc.protocols.engine import NOT_FOUND, NotServedError
 from libevrpc.protocols.metadata import Metadatum
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.services.methods import FALLBACK, FALLBACK_STREAMS, MethodEntry
@@ -200,7 +200,7 @@ class Methods:
             handler = self._intercept(0, details)
         except Exception as exc:  # noqa: BLE001 - it is logged
             raise _lookup_error(exc, details) from None
-        return self._runner(handler, details).run(request, controller)
+        return self._runner(handler).run(request, controller)
 
     def _intercept(self, place: int, details: Any) -> Handler | None:
         if place == len(self._interceptors):
@@ -214,7 +214,7 @@ class Methods:
             handler = await self._intercept_async(0, details)
         except Exception as exc:  # noqa: BLE001 - it is logged
             raise _lookup_error(exc, details) from None
-        return await self._runner(handler, details).run_async(request, controller)
+        return await self._runner(handler).run_async(request, controller)
 
     async def _intercept_async(self, place: int, details: Any) -> Handler | None:
         if place == len(self._interceptors):
@@ -231,9 +231,9 @@ class Methods:
                 return handler
         return None
 
-    def _runner(self, handler: Handler | None, details: HandlerCallDetails) -> Runner:
+    def _runner(self, handler: Handler | None) -> Runner:
         if handler is None:
-            raise NotServedError.from_errno(Errno.NO_METHOD, f"no method {details.method!r} here")
+            raise NotServedError.from_errno(Errno.NO_METHOD, NOT_FOUND)
         return Runner(handler, self._options, converts=True)
 
 
