@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+import msgspec
+
+from libevrpc.call.interface.defaults import masked
 from libevrpc.call.interface.findings import Finding, Verdict
 from libevrpc.call.interface.flows import Flow, Where
 from libevrpc.call.interface.format import Class, Method, Service
@@ -43,6 +46,7 @@ def _of_service(old: Service, new: Service) -> Iterator[Finding]:
     if old.kind != "typed" or new.kind != "typed":
         yield from _of_other_kinds(old, new)
         return
+    old, new = _masked(old, new), _masked(new, old)
     flows = [
         Flow(old, new, position, clients_are_old=clients_are_old)
         for clients_are_old in (True, False)
@@ -67,6 +71,10 @@ def _of_service(old: Service, new: Service) -> Iterator[Finding]:
                 "an old client that sends back an object that it has received resets this field"
             )
             yield Finding(Verdict.NOTE, old.name, method, field, problem)
+
+
+def _masked(own: Service, other: Service) -> Service:
+    return msgspec.convert(masked(*msgspec.to_builtins([own, other])), Service)
 
 
 def _of_other_kinds(old: Service, new: Service) -> Iterator[Finding]:

@@ -12,8 +12,8 @@ from pathlib import PurePath
 
 from msgspec import UNSET
 
-from libevrpc.call.interface.format import FIELDS_KEY, UNSTATED
-from libevrpc.encoding.typed.contents import held
+from libevrpc.call.interface.format import FIELDS_KEY, HIDDEN, UNSTATED
+from libevrpc.encoding.typed.contents import held, objects_in
 from libevrpc.encoding.typed.other_types import SCALARS, Plain, Value, is_array_value
 from libevrpc.encoding.typed.own_types import conversion_for
 from libevrpc.encoding.typed.records import record_of
@@ -21,10 +21,14 @@ from libevrpc.encoding.typed.records import record_of
 _DEPTH_MAX = 16
 """A default may contain itself."""
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
+_COMPLETE_REPRS = tuple(each.__repr__ for each in (dict, set, frozenset, list, tuple))
 
 
 def constant(value: Value, depth: int = 0) -> Plain:
-    """Return a value in JSON's types, and the same ones in every process."""
+    """Return a value in JSON's types, and the same ones in every process.
+
+    A part that the `repr` of its holder does not show is `HIDDEN`.
+    """
     if isinstance(value, enum.Enum):
         return constant(value.value, depth)
     if value is None or type(value) in (bool, int):
@@ -42,22 +46,71 @@ def constant(value: Value, depth: int = 0) -> Plain:
 
 def _compound(value: Value, depth: int) -> Plain:
     if conversion := conversion_for(value):
-        return constant(conversion.encode(value), depth)
+        return if_shown(constant(conversion.encode(value), depth), value)
     if record := record_of(type(value)):
         sent = (name for name, field in record.fields.items() if not field.is_excluded)
-        return {FIELDS_KEY: {name: constant(held(value, name, None), depth) for name in sent}}
-    if isinstance(value, Mapping):
-        entries = {str(constant(key, depth)): constant(each, depth) for key, each in value.items()}
-        return dict(sorted(entries.items()))
-    if isinstance(value, set | frozenset):
-        return sorted((constant(each, depth) for each in value), key=json.dumps)
-    if isinstance(value, list | tuple):
-        return [constant(each, depth) for each in value]
+        return {FIELDS_KEY: {name: _attribute(value, name, depth) for name in sent}}
+    if isinstance(value, Mapping | set | frozenset | list | tuple):
+        plain = _container(value, depth)
+        return plain if type(value).__repr__ in _COMPLETE_REPRS else if_shown(plain, value)
     if is_array_value(value):
         return constant(value.tolist(), depth)
     # The text of an unknown object may not be meant for callers, so only its digest is shown.
     text = _ADDRESS.sub("", repr(value)).replace(f"{type(value).__module__}.", "")
     return f"<{type(value).__name__} {digest_of(text.encode(errors='replace'))}>"
+
+
+def _attribute(value: Value, name: str, depth: int) -> Plain:
+    """Return a field of an object, if its `repr` has it in the usual form `name=value`."""
+    part = held(value, name, None)
+    is_shown = re.search(rf"\b{re.escape(f'{name}={part!r}')}(?!\w)", repr(value))
+    return constant(part, depth) if is_shown else HIDDEN
+
+
+def _container(value: Value, depth: int) -> Plain:
+    """Return a container. With hidden parts, its keys or a set's order could not be compared."""
+    if isinstance(value, Mapping):
+        entries = {str(constant(key, depth)): constant(each, depth) for key, each in value.items()}
+        return HIDDEN if _has_hidden(list(entries)) else dict(sorted(entries.items()))
+    items = [constant(each, depth) for each in value]
+    if isinstance(value, list | tuple):
+        return items
+    return HIDDEN if _has_hidden(items) else sorted(items, key=json.dumps)
+
+
+def if_shown(plain: Plain, holder: Value) -> Plain:
+    """Return a constant from an object if the object's `repr` has all of it; else `HIDDEN`."""
+    text = repr(holder)
+    parts = (each for each in objects_in([plain]) if isinstance(each, list | dict))
+    values = (each for part in parts for each in (part.values() if type(part) is dict else part))
+    is_shown = all(isinstance(each, list | dict) or str(each) in text for each in values)
+    return plain if is_shown else HIDDEN
+
+
+def _has_hidden(plain: Plain) -> bool:
+    return HIDDEN in json.dumps(plain)
+
+
+def masked(own: Plain, other: Plain) -> Plain:
+    """Return a part of an interface with `HIDDEN` wherever another version has it.
+
+    Release 0.4.0 describes the hidden values, and the report of a comparison must not show them.
+    """
+    if other == HIDDEN:
+        return HIDDEN
+    if isinstance(own, dict) and isinstance(other, dict):
+        return {key: masked(each, other.get(key)) for key, each in own.items()}
+    if isinstance(own, list | tuple) and isinstance(other, list | tuple):
+        partners = {_key_of(*each): each[1] for each in enumerate(other)}
+        return [masked(each, partners.get(_key_of(index, each))) for index, each in enumerate(own)]
+    return own
+
+
+def _key_of(index: int, item: Plain) -> object:
+    """Return what identifies an item of a list in both versions: a field's name, or the index."""
+    return (
+        str(item["name"]) if isinstance(item, dict) and {"name", "type"} <= item.keys() else index
+    )
 
 
 def digest_of(data: bytes) -> str:
@@ -72,12 +125,16 @@ def concealed(plain: Plain) -> Plain:
     """
     if isinstance(plain, dict) and isinstance(fields := plain.get(FIELDS_KEY), dict):
         return {FIELDS_KEY: {name: concealed(each) for name, each in fields.items()}}
+    if _has_hidden(plain):  # Its digest would differ from that of release 0.4.0.
+        return HIDDEN
     return f"<private {digest_of(json.dumps(plain).encode())}>"
 
 
 def are_equal(first: Plain, second: Plain) -> bool:
     """Return True for equal constants. A field that only one of two objects has does not count."""
-    if UNSET not in (first, second) and (first == concealed(second) or second == concealed(first)):
+    if UNSET in (first, second):
+        return first is second
+    if HIDDEN in (first, second) or first == concealed(second) or second == concealed(first):
         return True
     if isinstance(first, dict) and isinstance(second, dict):
         own, other = first.get(FIELDS_KEY), second.get(FIELDS_KEY)

@@ -24,6 +24,7 @@ from libevrpc.call.exceptions.declared import DeclaredError
 from libevrpc.call.interface.defaults import concealed, constant
 from libevrpc.call.interface.format import (
     FACTORY,
+    HIDDEN,
     UNREADABLE,
     UNSTATED,
     Class,
@@ -52,6 +53,7 @@ from libevrpc.encoding.typed import forms, records
 from libevrpc.encoding.typed.builder import form_of
 from libevrpc.encoding.typed.choice_lists import ChoiceListForm
 from libevrpc.encoding.typed.choices import ChoiceForm
+from libevrpc.encoding.typed.definitions import hidden_fields
 from libevrpc.encoding.typed.libraries import ARRAYS, MAPS, describes_field
 from libevrpc.encoding.typed.other_types import BYTES, SCALARS, is_array, is_field_info, is_model
 from libevrpc.encoding.typed.own_types import REGISTERED
@@ -333,7 +335,8 @@ def _field(record: Record, field: records.Field, found: Type, has_unfit_default:
     if field.may_vary:
         default = FACTORY
     elif (value := field.make_default()) is not NODEFAULT and value is not UNSET:
-        default = constant(value)
+        is_hidden = field.name in hidden_fields(record) and not field.starts_empty
+        default = HIDDEN if is_hidden else constant(value)
     left_out_of: tuple[Position, ...] = ()
     is_omitted = record.omits_defaults and not field.may_vary
     if is_omitted or default is UNSET or has_unfit_default or field.has_exclusion_rule:

@@ -17,6 +17,8 @@ Position = Literal["requests", "results"]
 FACTORY: Final = "<factory>"
 UNSTATED: Final = "<...>"
 """In place of a default that a factory makes, and of the `...` that a declaration may have."""
+HIDDEN: Final = "<hidden>"
+"""In place of a value that `repr` hides. It equals any value, so its changes go unnoticed."""
 FIELDS_KEY: Final = "<fields>"
 """The only key of a default that is an object of a class. It holds the fields by their names."""
 UNREADABLE: Final = "unreadable"

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from libevrpc.call.interface.defaults import constant
+from libevrpc.call.interface.defaults import constant, if_shown
 from libevrpc.call.interface.format import Type
 from libevrpc.encoding.typed.libraries import CONSTRAINTS, is_for_pydantic
 from libevrpc.encoding.typed.other_types import is_field_info
@@ -65,7 +65,9 @@ def with_marks(plain: Type, marks: Iterable[Any]) -> Type:
         elif hasattr(mark, "__get_pydantic_core_schema__") or is_validator(mark):
             code.append(name)
             is_opaque = True
-            limits |= {key: each for key, each in _attributes(mark).items() if not callable(each)}
+            for key, each in _attributes(mark).items():
+                if each is not None and not callable(each):
+                    limits[key] = if_shown(constant(each), mark)
         elif is_for_pydantic(mark):
             limits |= _attributes(mark)
     limits = {name: constant(each) for name, each in limits.items() if each is not None}

@@ -6,6 +6,7 @@ import dataclasses
 import enum
 import inspect
 import math
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -24,10 +25,17 @@ from libevrpc.encoding.hints import (
     shown,
 )
 from libevrpc.encoding.typed.contents import put
-from libevrpc.encoding.typed.other_types import BYTES, JSON_SCALARS, Plain, is_array
+from libevrpc.encoding.typed.other_types import (
+    BYTES,
+    JSON_SCALARS,
+    Plain,
+    is_array,
+    is_model,
+    pydantic_fields,
+)
 from libevrpc.encoding.typed.own_types import conversion_of
 from libevrpc.encoding.typed.places import hints_in
-from libevrpc.encoding.typed.records import Record, literals_of, record_of
+from libevrpc.encoding.typed.records import Field, Record, literals_of, record_of
 
 _EXAMPLES: dict[type, Plain] = {
     str: "",
@@ -45,6 +53,8 @@ _EXAMPLES: dict[type, Plain] = {
 }
 _DEPTH_MAX = 3
 """Deeper classes of an example have only required fields: each level multiplies its size."""
+_GENERATED_REPR = re.compile(r"^<attrs generated|:(__create_fn__|namedtuple)\.<locals>\.__repr__$")
+"""Matches "file:qualified name" of the code that attrs, dataclasses and `namedtuple` generate."""
 
 
 def definitions_in(*hints: Hint) -> Iterator[tuple[str, str]]:
@@ -82,14 +92,53 @@ def own_doc(kind: type) -> str:
     return doc
 
 
+def hidden_fields(record: Record) -> set[str]:
+    """Return the names of the fields whose defaults no description may show, as `repr` hides them.
+
+    A `__repr__` of the program's own may hide any field. The annotation of a tag has its value.
+    """
+    in_repr = _in_repr(record)
+    fields = (each for each in record.fields.values() if not each.is_tag)
+    return {each.name for each in fields if each.name not in in_repr or _is_bare_secret(each)}
+
+
+def _is_bare_secret(field: Field) -> bool:
+    """Return True if a field such as a `SecretStr` has a default that only validation wraps."""
+    kinds = hints_in(field.hint, in_records=False) if isinstance(field.default, str | bytes) else ()
+    return any(hasattr(each, "get_secret_value") for each in kinds)
+
+
+def _in_repr(record: Record) -> set[str]:
+    """Return the names of the fields that a library's `__repr__` shows for a class."""
+    kind: Any = record.kind
+    if is_model(kind):
+        methods = kind.__repr__, kind.__repr_args__, kind.__repr_str__
+        if not all(each.__module__.startswith("pydantic.") for each in methods):
+            return set()
+        return {name for name, info in pydantic_fields(kind).items() if info.repr}
+    owner: Any = next(each for each in kind.__mro__ if "__repr__" in vars(each))
+    if record.is_dict or owner.__module__.partition(".")[0] == "msgspec":
+        return set(record.fields)
+    code = getattr(inspect.unwrap(kind.__repr__), "__code__", None)
+    if code is None or not _GENERATED_REPR.search(f"{code.co_filename}:{code.co_qualname}"):
+        return set()
+    if dataclasses.is_dataclass(owner):
+        return {each.name for each in dataclasses.fields(owner) if each.repr}
+    if record.is_array:
+        return set(record.fields)
+    # With a function in place of True, attrs shows that function's text.
+    return {each.name for each in getattr(owner, "__attrs_attrs__", ()) if each.repr is True}
+
+
 def _field_lines(record: Record) -> Iterator[str]:
     """Yield each field by the name that is sent. A default is shown if it is a plain constant."""
     if record.tag:
         yield f"{record.tag[0]}: Literal[{record.tag[1]!r}]"
+    hidden = hidden_fields(record)
     for each in record.fields.values():
         line = f"{each.key}: {shown(each.hint)}"
         if not each.required:
-            line += f" = {shown_default(each.default)}"
+            line += f" = {shown_default(... if each.name in hidden else each.default)}"
         read_as = ".".join(map(str, each.read_path))
         if read_as != each.key:
             line += f"  # {read_as} in requests"
@@ -163,9 +212,11 @@ def _least_number(marks: Iterable[object]) -> float | None:
 def _object_example(record: Record, depth: int) -> Plain:
     values = record.tag_map()
     shows_all = depth <= _DEPTH_MAX and not record.is_pydantic
+    hidden = hidden_fields(record)
     for each in record.fields.values():
         if each.required or shows_all or literals_of(each.hint) or record.is_root_model:
-            example = each.default if is_example(each.default) else example_of(each.hint, depth + 1)
+            is_shown = is_example(each.default) and each.name not in hidden
+            example = each.default if is_shown else example_of(each.hint, depth + 1)
             put(values, each.read_path, example)
     if record.is_root_model:
         return values["root"]

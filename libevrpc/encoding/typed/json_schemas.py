@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from enum import EnumType, Flag
+from enum import Enum, EnumType, Flag
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -19,9 +19,13 @@ from libevrpc.encoding.typed.client_generators import (
     adapt_for_generators,
     schemas_within,
 )
+from libevrpc.encoding.typed.contents import COLLECTIONS, holds
+from libevrpc.encoding.typed.definitions import hidden_fields
 from libevrpc.encoding.typed.forms import Form, PydanticForm, WireTypes, forms_in
-from libevrpc.encoding.typed.other_types import is_array
+from libevrpc.encoding.typed.other_types import SCALARS, Value, is_array
 from libevrpc.encoding.typed.places import hints_in
+from libevrpc.encoding.typed.record_form import RecordForm
+from libevrpc.encoding.typed.records import Field, Record, record_of
 
 _MODEL = "pydantic."
 """Begins the names of Pydantic's schemas, which would otherwise collide with those of msgspec."""
@@ -77,6 +81,8 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
     for index, choice in enumerate(choices):
         of_parts[choice] = {_CHOICE: index}
         members += choice.parts
+    secretive = [e for e in every if isinstance(e, RecordForm) and _with_hidden_defaults(e.record)]
+    members += secretive  # Their references lead to their schemas.
     wires = WireTypes(
         lambda form: Annotated[Any, msgspec.Meta(extra_json_schema=of_parts[form])],
         has_defaults=True,
@@ -89,6 +95,9 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
     # `to_builtins` makes a copy that shares no part with another, so each can be changed in place.
     found, components = msgspec.to_builtins([list(schemas), components | of_models])
     of_members = dict(zip(members, found[len(forms) :], strict=True))
+    for form in secretive:
+        name = of_members[form].get("$ref", "").removeprefix(COMPONENTS)
+        _remove_hidden_defaults(components.get(name, {}), form.record)
     for each in list(schemas_within([*found, *components.values()])):
         for key in each.keys() & _VALUE_KEYS:
             if not _is_json(each[key]):
@@ -100,6 +109,28 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
     return msgspec.to_builtins(found[: len(forms)]), msgspec.to_builtins(components)
 
 
+def _may_hide(value: Value) -> bool:
+    """Return True unless the `repr` of a value is known to show its direct parts."""
+    if record := record_of(type(value)):
+        return bool(hidden_fields(record))
+    return not (type(value) in (*SCALARS, *COLLECTIONS, dict) or isinstance(value, Enum))
+
+
+def _with_hidden_defaults(record: Record) -> list[Field]:
+    """Return the fields with a default that the class's `repr` or its own may hide."""
+    hidden = hidden_fields(record)
+    fields = (each for each in record.fields.values() if each.default is not msgspec.NODEFAULT)
+    return [each for each in fields if each.name in hidden or holds(each.default, _may_hide)]
+
+
+def _remove_hidden_defaults(schema: JsonSchema, record: Record) -> None:
+    """Remove those defaults from msgspec's schema of a class; from an array's, all defaults."""
+    properties = schema.get("properties", {})
+    parts = [properties.get(each.key, {}) for each in _with_hidden_defaults(record)]
+    for part in (*parts, *schema.get("prefixItems", ())):
+        part.pop("default", None)
+
+
 def _by_pydantic(
     forms: list[PydanticForm], mode: Mode
 ) -> tuple[dict[Form, JsonSchema], dict[str, JsonSchema]]:
@@ -109,6 +140,27 @@ def _by_pydantic(
     from libevrpc.encoding.typed.models.adapter import QuietSchemas
 
     class Lenient(QuietSchemas):
+        hidden: tuple[Value, ...] = ()  # the hidden defaults of the class that is being described
+
+        def generate_inner(self, schema: Any) -> JsonSchema:
+            outer = self.hidden
+            # The schema of a NamedTuple has its class as "function".
+            if record := record_of(schema.get("cls") or schema.get("function")):
+                self.hidden = tuple(record.fields[name].default for name in hidden_fields(record))
+            try:
+                return super().generate_inner(schema)
+            finally:
+                self.hidden = outer
+
+        def default_schema(self, schema: Any) -> JsonSchema:
+            found, default = super().default_schema(schema), schema.get("default")
+            text = found.get("default")  # Paths, URLs and many more types are written as text.
+            is_shown = isinstance(text, str) and text in repr(default)
+            is_hidden = holds(default, _may_hide) and not is_shown
+            if is_hidden or any(default is each for each in self.hidden):
+                found.pop("default", None)
+            return found
+
         def handle_invalid_for_json_schema(self, schema: object, error_info: str) -> JsonSchema:
             return {}
 

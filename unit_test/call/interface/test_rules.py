@@ -25,6 +25,7 @@ TREE = "from typing_extensions import TypeAliasType\nT = TypeAliasType('T', '{} 
 VERSION = """
 class Version:
     def __init__(self, text): self.text = text
+    def __repr__(self): return f'Version({self.text})'
 libevrpc.register_type(Version, sent_as=str, encode=lambda each: each.text, decode=Version)
 """
 TO_OTHER = "_missing_ = classmethod(lambda cls, _: cls.OTHER)"
