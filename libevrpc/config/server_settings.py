@@ -268,6 +268,11 @@ class ServerSettings(Settings):
         " failed call. 0 means no limit",
         0,
     )
+    error_origins: bool = rules.setting(
+        True,
+        "name the nested call in which a failure began, as the `origin` of an error. If false, the"
+        " names of the methods that handlers call are kept out of errors, and only logged",
+    )
 
     def _check_together_(self) -> None:
         """See `Settings._check_together_`."""

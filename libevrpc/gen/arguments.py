@@ -122,6 +122,8 @@ class ServerArguments(TypedDict, total=False):
     """Time after which a process fails its probes, and a child process is replaced, if all its workers have outlived their deadlines or its asyncio loop is blocked. One stalled database can then take out every server. 0 means never."""
     process_memory_bytes_max: int | None
     """With several processes, the resident memory above which a process is replaced, without a failed call. 0 means no limit."""
+    error_origins: bool | None
+    """Name the nested call in which a failure began, as the `origin` of an error. If false, the names of the methods that handlers call are kept out of errors, and only logged."""
 
 
 class AllServerArguments(ServerArguments, total=False):

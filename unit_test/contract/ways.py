@@ -123,7 +123,7 @@ class Lists:
 class Site(contextlib.ExitStack):
     """A server with the handlers as a protobuf service and as a plain object, and its clients."""
 
-    def __init__(self, setup, certificates):
+    def __init__(self, setup, certificates, **of_server):
         super().__init__()
         self.behaviour = echo
         self.intercepted, self.intercepted_errors = [], []
@@ -138,7 +138,7 @@ class Site(contextlib.ExitStack):
             edition=edition,
             asyncio_reads=True if setup == "tls" else None,
             tls_cert_file=own if self.trust else "",
-            **settings,
+            **settings | of_server,
         )
         self._settings = {"timeout_s": WAIT_S, "tls_ca_file": issuer if self.trust else ""}
         self._settings |= settings | {"edition": client_edition}
@@ -188,15 +188,15 @@ class Site(contextlib.ExitStack):
     def async_client(self, protocol):
         return aio.RpcClient(self.address, wire=protocol, codec="json", **self._settings)
 
-    def exchange(self, protocol, path, body, headers=None):
-        """Post a body of JSON and return the response's body. A test keeps its connections."""
+    def exchange(self, protocol, path, body, headers=None, method="POST"):
+        """Send a body of JSON and return the response's body. A test keeps its connections."""
         headers = {"content-type": "application/json"} | (headers or {})
         link = self._idle_links.pop(protocol, None) or self._connect(protocol)
         if protocol == "http":
-            link.request("POST", path, body, headers)
+            link.request(method, path, body, headers)
             answer = link.getresponse().read()
         else:
-            link.begin("POST", path, headers, body)
+            link.begin(method, path, headers, body)
             _, _, answer = link.answer()
         self._idle_links[protocol] = link
         return answer

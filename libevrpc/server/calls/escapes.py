@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import threading
 
 from libevrpc.call.nested import Hop, is_refusal, is_unexpected_refusal
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
-from libevrpc.errors import DECLARED_FIELD, RpcError, StatusCode
+from libevrpc.errors import DECLARED_FIELD, ORIGIN_FIELD, RpcError, StatusCode
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.throttle import KeyedThrottle
 from libevrpc.server.services.methods import MethodEntry
@@ -16,6 +17,7 @@ from libevrpc.server.services.methods import MethodEntry
 log = get_logger("libevrpc.server.calls.call")  # the logger of all failed handlers
 
 _LOG_EVERY_S = 10.0
+_FAILED_IN = "has failed in its own call of"
 
 
 def hop_of(exc: BaseException) -> Hop | None:
@@ -29,6 +31,20 @@ def hop_of(exc: BaseException) -> Hop | None:
                 return hop
     members = exc.exceptions if isinstance(exc, BaseExceptionGroup) else ()
     return next(filter(None, map(hop_of, members)), None)
+
+
+def remove_origin(error: RpcError, entry: MethodEntry) -> None:
+    """Remove the names of inner methods from an error that is about to be sent, in place.
+
+    A text that libevrpc has written names the service or the method of the origin, or comes from
+    `Escapes.take` at any server on the way.
+    """
+    names = "|".join(map(re.escape, error.origin.split(".")[-2:]))
+    if error.origin and re.search(rf"\b({names}|{_FAILED_IN})\b", error.text):
+        error.text = f"{entry.label} has failed in a nested call"
+    error.origin = ""
+    # A handler may copy the trailers of its own gRPC call.
+    error.details = {key: each for key, each in error.details.items() if key != ORIGIN_FIELD}
 
 
 class Escapes:
@@ -52,7 +68,7 @@ class Escapes:
         if not self._hides_refusals:
             return error
         # The text must not begin like the refusal, which `is_mistake` would recognise.
-        text = f"{entry.label} has failed in its own call of {hop.label}: {error}"
+        text = f"{entry.label} {_FAILED_IN} {hop.label}: {error}"
         return RpcError(StatusCode.INTERNAL, text)
 
     def _log(self, entry: MethodEntry, error: RpcError, hop: Hop) -> None:

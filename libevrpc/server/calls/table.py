@@ -34,6 +34,7 @@ from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import EndHooks
 from libevrpc.server.calls.endings import Interruption, Moved, count_end
+from libevrpc.server.calls.escapes import remove_origin
 from libevrpc.server.calls.history import CallHistory, Cause
 from libevrpc.server.calls.index import CallIndex, notice_s
 from libevrpc.server.calls.internal import Connection, check_internal
@@ -536,6 +537,8 @@ class CallTable(TableCore):
             call.run_end_hooks()
         if isinstance(outcome, Interruption) and not outcome.answered:
             return None
+        if isinstance(outcome, RpcError) and not self.settings.error_origins:
+            remove_origin(outcome, call.entry)
         return outcome
 
     def within_limit(self, request: Request, outcome: Outcome) -> Outcome:
@@ -817,7 +820,7 @@ def _report_awaiting(connection: TableOwner, call: ServerCall, now_s: float) -> 
     """Send the caller the call that the handler is waiting for; return when to look again."""
     reported = call.origin
     call.hop = call.scope.awaited_hop()
-    if call.origin != reported:
+    if call.origin != reported and call.owner.settings.error_origins:
         connection.report_awaiting(call.request, call.origin)
     left_s = call.deadline_s - now_s
     looks_again = call.scope.awaited is not None and left_s >= _NOTICE_AGAIN_S_MIN

@@ -190,7 +190,7 @@ class Monitor:
                 call.peer,
                 *stages_ms,
                 *outcome,
-                call.origin,
+                call.origin if self._settings.error_origins else "",
             )
 
         failed = [call for each in self._pool for call in each.calls.history.failed.copy()]

@@ -55,8 +55,8 @@ class OwnPages:
         self._offers = offers
         self._needs_token = bool(settings.token_file)
         self.child: ChildPlace | None = None
-        # The text of an error may hold what `allow` keeps from other callers.
-        self.shows_error_texts = not settings.allow
+        # The text of an error may hold what `allow` or `error_origins` keeps from callers.
+        self.shows_error_texts = settings.error_origins and not settings.allow
         self.pages = pages = Pages()
         if settings.monitor_pages:
             pages._monitors_ = {f"/{name}": MonitorPage(self._page) for name in ("", *pages._menu_)}
