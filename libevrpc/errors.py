@@ -197,7 +197,8 @@ class RpcError(EvrpcError):
     """Where the failure began, if the called handler has made calls of its own.
 
     It is the `Service.method` of the deepest call that failed, or that a handler was waiting for at
-    the deadline. It is empty if the called method has failed by itself.
+    the deadline. It is empty if the called method has failed by itself, or if its server has
+    `error_origins` off. A traceback shows it as a note of the exception.
     """
 
     _hop_: Any = None
@@ -235,8 +236,14 @@ class RpcError(EvrpcError):
         others = dict(details)
         origin = others.pop(ORIGIN_FIELD)
         error = cls(code, text, errno=errno, details=others)
-        error.origin = origin[:ORIGIN_CHARS_MAX]
+        error._receive_origin_(origin[:ORIGIN_CHARS_MAX])
         return error
+
+    def _receive_origin_(self, origin: str) -> None:
+        """Give a new error the origin that a server has named, and a note for tracebacks."""
+        if origin:
+            self.origin = origin
+            self.add_note(f"The failure began in a nested call of {origin}.")
 
     def _over_grpc_(self, code: StatusCode) -> Self:
         """Set `_grpc_code_` by the table in gRPC's "statuscodes", and return the error."""

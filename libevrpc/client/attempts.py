@@ -63,6 +63,8 @@ _INHERITED = (
 _READY_WAIT_S = 5.0
 """How long a call that waits for a ready server tolerates a refused token, or waits for a registry
 before it tries the cached servers again."""
+_REPORTING_SHARE, _REPORTING_S_MAX = 0.2, 0.5
+"""The part of an inherited timeout that is kept for an error's way back, and its limit."""
 _UNCHOSEN_RETRY_S = 0.01
 """The pause after a balancer has chosen none of the listed servers. No event announces that a
 program's own balancer would choose one now."""
@@ -224,7 +226,7 @@ class Attempts:
         until_s = self.started_s + self.options.settings.server_wait_s
         if self.options.waits_for is not None:
             until_s = now_s + _READY_WAIT_S
-        return Wait(event, error, min(until_s, self.deadline_s))
+        return Wait(event, error, min(until_s, self.deadline_s - reporting_time_s(self.options)))
 
     def request(self, call: ClientCall, endpoint: Endpoint, is_open: bool, now_s: float) -> Sized:
         """Complete the call of a try on a connection that `is_open` or not, and return its frame.
@@ -367,8 +369,8 @@ class Attempts:
         reply = call.reply
         if (cause := call.failure) is not None:
             error = RpcError.from_errno(cause.errno, cause.text)
-            if call.origin and cause.errno == Errno.TIMED_OUT:
-                error.origin = call.origin
+            if cause.errno == Errno.TIMED_OUT:
+                error._receive_origin_(call.origin)
             if cause.errno == Errno.BAD_RESPONSE:  # the peer does not keep to the protocol
                 error._over_grpc_(StatusCode.UNAVAILABLE)
             failure = Failure(error, call.endpoint, cause.sent)
@@ -606,6 +608,17 @@ def _with_text(error: RpcError, text: str) -> RpcError:
     changed = RpcError(error.code, text)
     vars(changed).update(vars(error), text=text)
     return changed
+
+
+def reporting_time_s(options: CallOptions) -> float:
+    """Return how long before its deadline a call stops waiting for the registry to list a server.
+
+    At an inherited deadline, the handler's caller would get a timeout, and never learn the cause.
+    Calls that wait for a ready server, and those of grpcio's programs, have rules of their own.
+    """
+    if not options.own_timeout_s or options.waits_for is not None or options.settings.fails_fast:
+        return 0.0
+    return min(_REPORTING_SHARE * options.timeout_s, _REPORTING_S_MAX)
 
 
 def no_server_error(options: CallOptions) -> RpcError:

@@ -9,7 +9,7 @@ from copy import copy
 from typing import Any, Literal, cast
 
 from libevrpc.channel.channel import Channel
-from libevrpc.client.attempts import no_server_error
+from libevrpc.client.attempts import no_server_error, reporting_time_s
 from libevrpc.client.drivers import start_future
 from libevrpc.client.future import Completion
 from libevrpc.client.options import CallOptions
@@ -125,7 +125,8 @@ class Broadcast:
         answered = threading.Event()
         router.call_when(router.has_endpoints, answered.set)
         router.call_when(router.registry_answered, answered.set)
-        in_time = answered.wait(max(0.0, self._deadline_s - monotonic_s()))
+        until_s = self._deadline_s - reporting_time_s(self._options)
+        in_time = answered.wait(max(0.0, until_s - monotonic_s()))
         router.forget_callback(answered.set)
         if not in_time:
             raise router.registry_error() or no_server_error(self._options)

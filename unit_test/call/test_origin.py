@@ -5,6 +5,7 @@ import contextlib
 import copy
 import sys
 import threading
+import traceback
 
 import pytest
 
@@ -121,6 +122,34 @@ def test_the_deepest_call_is_named_at_the_deadline_and_after_a_failure(
     assert copy.deepcopy(error).origin == "Last.work"
 
 
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+@pytest.mark.parametrize("what", ["NOT_FOUND", "2"])
+def test_a_traceback_has_the_origin_once(chain, wire, what):
+    error = error_of(chain(Relay, Relay, wire=wire), "Hop1.work", what)
+    for each in (error, copy.copy(error), copy.deepcopy(error)):  # Pickling takes the same way.
+        assert each.__notes__ == ["The failure began in a nested call of Last.work."]
+        assert str(each) == f"{each.code.name} ({each.errno}): {each.text}"
+    assert not hasattr(error_of(chain(), "Last.work", "NOT_FOUND"), "__notes__")
+
+
+@pytest.mark.parametrize("how", ["call", "future", "broadcast"])
+def test_the_cause_of_a_failed_lookup_reaches_the_caller_in_time(rpc_serve, tmp_path, how):
+    (token := tmp_path / "token").write_text("the-token-of-this-cluster-0123456789\n")
+    token.chmod(0o600)
+    center = rpc_serve(Last(), token_file=str(token))  # It refuses the lookup as a center does.
+
+    class Front:
+        def work(self):
+            outcome = getattr(without_token, how)("Last.work", "0")
+            return outcome.result()
+
+    with RpcClient(f"center://{center.address}", state_dir=str(tmp_path)) as without_token:
+        front = rpc_serve(Front())
+        with pytest.raises(RpcError, match="no token was sent") as caught:
+            front.client.call("Front.work", timeout_s=1)
+    assert caught.value.code is StatusCode.UNAUTHENTICATED
+
+
 @pytest.mark.parametrize("nested_s", ["0", "0.93"])
 def test_a_nested_call_that_has_ended_is_not_named(chain, nested_s):
     error = error_of(chain(Relay), "Hop0.then_slow", nested_s)
@@ -194,6 +223,7 @@ def test_a_declared_exception_passes_without_a_log_entry(rpc_serve, caplog):
         with pytest.raises(SoldOutError) as caught:
             rpc_serve(kind(), edition="0.4").client.proxy(Last).work("sold out")
         assert caught.value.__cause__.origin == "Last.work"
+        assert "".join(traceback.format_exception(caught.value)).count("call of Last.work") == 1
     assert not caplog.records
 
 
