@@ -1,4 +1,4 @@
-"""After an upgrade of the package, SIGHUP gives a parent of the last release today's children."""
+"""After an upgrade of the package, SIGHUP gives a parent of an earlier release today's children."""
 
 import os
 import signal
@@ -15,18 +15,19 @@ from unit_test.support.rpc import wait_until
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 SERVICE = """
-import libevrpc
+from libevrpc.config.settings import ServerSettings
 
 class Version:
-    def has_editions(self):
-        return hasattr(libevrpc, "converter")
+    def is_new(self):
+        return hasattr(ServerSettings, "error_origins")
 """
 
 
-def test_a_parent_of_0_3_0_reads_the_figures_of_its_new_children(tmp_path):
+@pytest.mark.parametrize("commit", ["93a85fa3", "29d18b33"])
+def test_an_old_parent_reads_the_figures_of_its_new_children(tmp_path, commit):
     (tmp_path / "version.py").write_text(SERVICE)
     installed = tmp_path / "installed"
-    installed.symlink_to(unpacked("93a85fa3", tmp_path))
+    installed.symlink_to(unpacked(commit, tmp_path))
     python, variables = python_with(installed, tmp_path)
     address = f"{HOST}:9730"
     words = f"-m libevrpc serve version:Version --listen {address} --processes 2"
@@ -39,7 +40,7 @@ def test_a_parent_of_0_3_0_reads_the_figures_of_its_new_children(tmp_path):
         os.kill(parent.pid, signal.SIGHUP)
         wait_until(lambda: "all processes are replaced" in parent.log.read_text(), 40)
         with RpcClient(address) as client:
-            assert client.call("Version.has_editions")
+            assert client.call("Version.is_new")
         assert [each["state"] for each in report(address, "/status")["processes"]] == [
             "SERVING"
         ] * 2

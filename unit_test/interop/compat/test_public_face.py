@@ -23,6 +23,7 @@ PROMISES = {
     "e0184ad": "promised_e0184ad.json",
     "34c4a97c": "promised_34c4a97c.json",
     "93a85fa3": "promised_93a85fa3.json",
+    "29d18b33": "promised_29d18b33.json",
 }
 SETS = ("is", "keys", "headers", "variables")
 """Of these something may be added, and nothing taken away."""

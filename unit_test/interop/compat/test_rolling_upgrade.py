@@ -101,7 +101,7 @@ def test_no_call_fails(tmp_path, capsys, leader_first):
         assert callees_of(old_client)
 
 
-@pytest.mark.parametrize("commit", ["34c4a97c", "93a85fa3"])
+@pytest.mark.parametrize("commit", ["34c4a97c", "93a85fa3", "29d18b33"])
 def test_an_upgrade_and_a_rollback_fail_no_call(tmp_path, commit):
     def replace_a_server():
         servers.append(cluster.serve(old=len(cluster.servers) % 2))

@@ -15,7 +15,8 @@ import pytest
 
 from center.embed import CenterNode
 from center.store import Store
-from libevrpc import HttpRegistry, RpcClient, RpcServer
+from libevrpc import HttpRegistry, RpcClient, RpcServer, testing
+from libevrpc.cli.keys.roster import read_roster
 from libevrpc.cli.main import main
 from libevrpc.gen import internal_pb2
 from unit_test.interop.compat.write_stored import (
@@ -25,9 +26,11 @@ from unit_test.interop.compat.write_stored import (
     REGISTRY_TARGET,
     SERVER,
     Foo,
+    Reports,
     call_through_lars,
     other_cluster,
     steered_server,
+    write_keys,
 )
 from unit_test.registry.fake_center import FakeCenter
 from unit_test.support.rpc import WAIT_S, wait_until
@@ -35,7 +38,7 @@ from unit_test.support.rpc import WAIT_S, wait_until
 pytestmark = pytest.mark.live
 
 HERE = Path(__file__).resolve().parent
-FOLDERS = ["stored", "stored_e0184ad", "stored_34c4a97c", "stored_93a85fa3"]
+FOLDERS = ["stored", "stored_e0184ad", "stored_34c4a97c", "stored_93a85fa3", "stored_29d18b33"]
 """The oldest first. Each later release stores more kinds of files."""
 
 
@@ -91,8 +94,9 @@ def test_centers_go_on_with_the_map_that_they_recorded(stored: Path, server: Rpc
             assert_found(client)
 
 
-def test_a_record_with_patches_opens(tmp_path: Path) -> None:
-    shutil.copy(HERE / "stored_93a85fa3" / "patched" / "record", tmp_path)
+@pytest.mark.parametrize("folder", FOLDERS[3:])
+def test_a_record_with_patches_opens(folder: str, tmp_path: Path) -> None:
+    shutil.copy(HERE / folder / "patched" / "record", tmp_path)
     with Store(tmp_path, 1) as store:
         record = store.load().record
     assert (record.accepted_epoch, record.stamp, record.committed) == (2, (1, 4), True)
@@ -181,3 +185,29 @@ def test_lars_goes_on_with_its_database(
     assert shown("status", "host", "successes") == [SERVER, 2]
     shown("delete 1.2 --all --author bob")
     assert shown("history", "author") == ["ann", "ann", "ann", "bob"]
+
+
+@pytest.mark.parametrize("folder", FOLDERS[4:])
+def test_a_saved_description_finds_no_change(
+    folder: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    saved = str(HERE / folder / "description.json")
+    with testing.serve(Reports()) as served:
+        assert main(["breaking", served.address, "--against", saved, "--json"]) == 0
+    assert '"services": ["Reports"], "findings": []' in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("folder", FOLDERS[4:])
+def test_keygen_goes_on_with_its_roster_and_rules(folder: str, tmp_path: Path) -> None:
+    keys = tmp_path / "keys"
+    write_keys(keys)  # The sample has no keys and certificates, so these stand in for them.
+    shutil.copytree(HERE / folder / "keys", keys, dirs_exist_ok=True)
+    assert main(["keygen", "identity", str(keys / "bar"), "--serves", "Bar"]) == 0
+    assert main(["keygen", "identity", str(keys / "ann"), "--admin"]) == 0
+    assert main(["keygen", "cluster", str(keys), "--renew"]) == 0
+    roster = read_roster(keys / "authority" / "roster.json")
+    assert list(roster.current) == ["center-1", "center-2", "ops", "shop", "foo", "bar", "ann"]
+    assert (roster.install_dir, roster.current["foo"].hosts) == ("/etc/libevrpc", ["foo.test"])
+    center, server = (next(keys.glob(f"{each}/*.ini")).read_text() for each in ("center-2", "foo"))
+    assert "Foo=foo, Bar=bar" in center
+    assert "ops, ann" in server

@@ -121,7 +121,9 @@ def ours():
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize(("release", "unions"), [("34c4a97c", 0), ("93a85fa3", 22)])
+@pytest.mark.parametrize(
+    ("release", "unions"), [("34c4a97c", 0), ("93a85fa3", 22), ("29d18b33", 22)]
+)
 def test_requests_and_results_in_both_directions(release, unions, ours, tmp_path):
     with peer_with(unpacked(release, tmp_path)) as released:
         assert released.reads(ours)

@@ -5,8 +5,9 @@ PYTHONPATH=tools python unit_test/interop/compat/write_stored.py FOLDER
 `stored/` was written so by the packages of commit 6495a93, which had no Lars, and each
 `stored_COMMIT/` by those of its commit (its checkout in `PYTHONPATH`); e0184ad had no steering, and
 34c4a97c no rounds and no patches. From 93a85fa3 on, a record that is copied while its center runs
-has format 3, and that of the stopped center in `other/` has format 2. The addresses are part of
-what is stored; they are loopback addresses that no other test uses.
+has format 3, and that of the stopped center in `other/` has format 2. From 29d18b33 on, there are
+a saved description and the folders of `keygen`, without keys and certificates. The addresses are
+part of what is stored; they are loopback addresses that no other test uses.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -27,7 +29,7 @@ from launch.process import wait_until
 
 from center.embed import CenterNode
 from center.store import Store
-from libevrpc import HttpRegistry, RpcClient, RpcServer, lars
+from libevrpc import HttpRegistry, RpcClient, RpcServer, lars, service, testing
 from libevrpc.cli.main import main
 
 HOSTS = ("127.64.95.93", "127.64.95.94")
@@ -54,6 +56,46 @@ class Foo:
 
     def add(self, one: int, two: int) -> int:
         return one + two
+
+
+@dataclass(frozen=True)
+class Source:
+    host: str = "db"
+    password: str = field(default="made-up-1", repr=False)
+
+
+@dataclass
+class Query:
+    source: Source = Source(password="made-up-2")
+    rows: int = 10
+
+
+@service
+class Reports:
+    """The service of the saved description. Release 0.4.0 has saved its hidden defaults too."""
+
+    def count(self, query: Query, sources: tuple[Source, ...] = (Source(),)) -> Query | Source:
+        return query
+
+
+def write_description(folder: Path) -> None:
+    with (
+        testing.serve(Reports()) as served,
+        (folder / "description.json").open("w") as saved,
+        contextlib.redirect_stdout(saved),
+    ):
+        assert main(["describe", served.address, "--json"]) == 0
+
+
+def write_keys(folder: Path) -> None:
+    """Make the folders of a cluster that has a member of each role."""
+    for words in (
+        ["cluster", folder, "--centers", ",".join(HOSTS), "--install-dir", "/etc/libevrpc"],
+        ["identity", folder / "ops", "--admin"],
+        ["identity", folder / "shop"],
+        ["identity", folder / "foo", "--serves", "Foo", "--callers", "shop", "--hosts", "foo.test"],
+    ):
+        assert main(["keygen", *map(str, words)]) == 0
 
 
 def write(folder: Path) -> dict[str, object]:
@@ -177,10 +219,12 @@ if __name__ == "__main__":
     write_rounds(made)
     write_patches(made)
     write_steering(made)
+    write_description(made)
+    write_keys(made / "keys")
     names = ["--mod-name", "Foo", "--cmd-name", "add", "--author", "ann"]
     assert main(["routes", "add", "1.2", SERVER, *names, "--database", str(made / "lars.db")]) == 0
     call_through_lars(str(made / "lars.db"))
     (made / "status.json").write_text(json.dumps(facts) + "\n")
     for path in made.rglob("*"):
-        if path.name.endswith(("lock", ".new")):
+        if path.name.endswith(("lock", ".new", ".key", ".pem", ".crt", ".gitignore")):
             path.unlink()
