@@ -19,6 +19,7 @@ from pathlib import Path
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import is_host_name
+from libevrpc.observe.oneline import counted
 from libevrpc.system import system
 
 __all__ = [
@@ -243,7 +244,8 @@ def _require_keys_of_all(centers: list[CenterLine], path: str) -> None:
 def _parse_line(line: str, number: int) -> CenterLine:
     words = line.split()
     if len(words) not in (4, 5):
-        raise ConfigError(f"{len(words)} words in {line!r}; the form of a line is: {LINE_SHAPE}")
+        found = counted(len(words), "word")
+        raise ConfigError(f"{found} in {line!r}; the form of a line is: {LINE_SHAPE}")
     center_id = _parse_number(words[0], "id", 1, ID_MAX)
     host = _parse_host(words[1])
     peer_port = _parse_number(words[2], "peer port", 1, 65535)

@@ -23,6 +23,7 @@ from typing import Protocol
 
 from libevrpc.aliases import also_named
 from libevrpc.observe.failures import escape_traceback
+from libevrpc.observe.oneline import counted
 from libevrpc.system import system
 
 __all__ = ["DailyFiles", "LogLine", "LogQueue", "LogSink", "StreamSink", "install"]
@@ -237,7 +238,8 @@ class LogQueue(logging.Handler):
         lost = self.lost
         unreported = lost - self._lost_reported
         if unreported and lines:
-            text = f"{unreported} lines of the log were lost: it could not be written in time\n"
+            gone = counted(unreported, "line of the log was", "lines of the log were")
+            text = f"{gone} lost: it could not be written in time\n"
             lines = [*lines, (lines[-1][0], text)]
         try:
             if lines:

@@ -6,7 +6,7 @@ from center.core.election import majority
 from center.core.events import Action, AskForList, Log, LogLevel
 from center.core.messages import State
 from center.core.role import Role
-from libevrpc.observe.oneline import visible
+from libevrpc.observe.oneline import counted, visible
 from libevrpc.observe.throttle import KeyedThrottle
 
 __all__ = ["Diagnosis"]
@@ -77,7 +77,8 @@ class Diagnosis:
         if able >= needed:
             return ""
         named = "; ".join(f"{self._named(each)}: {why}" for each, why in sorted(failing.items()))
-        return f"no leader: {able} of {count} centers can write their state, not {needed}: {named}"
+        centers = counted(count, "center")
+        return f"no leader: {able} of {centers} can write their state, not {needed}: {named}"
 
     def _named(self, center: int) -> str:
         return f"center {center} ({self._role.voters.peer_address(center)})"

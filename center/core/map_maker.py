@@ -13,6 +13,7 @@ from center.core.record import NO_STAMP, MapRecord, Patch
 from libevrpc.cluster import clustermap
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.errors import UsageError
+from libevrpc.observe.oneline import counted
 
 __all__ = ["MapJob", "MapMaker", "SizeBound"]
 
@@ -93,7 +94,7 @@ class MapMaker:
             self._error = f"map not published: {exc}"
             return None
         self._unpublished = new
-        self._error = f"map without {len(new)} new servers: {reason}"
+        self._error = f"map without {counted(len(new), 'new server')}: {reason}"
         return record
 
     def _next(self, job: MapJob, previous: MapState, request: PlanRequest) -> MapRecord | None:

@@ -35,6 +35,7 @@ from libevrpc.cluster.clustermap import ServerEntry, ServerState, tags_and_limit
 from libevrpc.cluster.usage import RecentCalls
 from libevrpc.net.addresses import UNIX_PREFIX
 from libevrpc.observe.metrics import Metric, single
+from libevrpc.observe.oneline import counted
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.report import Bar, Chart, Link, Report, Table, render
 
@@ -168,9 +169,9 @@ class ClusterView:
         clients = sorted((each.peer, each.service, *each.stamp) for each in self._clients)
         here = "Those that get their maps from this center."
         if self._refused:
-            here += f" {self._refused} requests found no place to wait (clients_max)."
+            here += f" {counted(self._refused, 'request')} found no place to wait (clients_max)."
         if self._xds_streams is not None:
-            here += f" {self._xds_streams} streams of xDS clients are open besides."
+            here += f" It also has {counted(self._xds_streams, 'open stream')} of xDS clients."
         tables = (
             self._trouble_table(trouble),
             map_table(arrows_of(self._survey.digests), traffic, troubled),

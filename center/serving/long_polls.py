@@ -17,6 +17,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2
 from libevrpc.net.inbox import Inbox
 from libevrpc.observe.failures import get_logger
+from libevrpc.observe.oneline import counted
 from libevrpc.observe.throttle import Throttle
 
 log = get_logger(__name__)
@@ -351,9 +352,9 @@ class LongPolls:
                 self.post(lambda: None)
         elif self._full.due(monotonic_s()):
             log.warning(
-                "%d clients wait here (clients_max): further ones must ask again after about %g s,"
+                "%s here (clients_max): further ones must ask again after about %g s,"
                 " and learn of changes that much later; raise clients_max, or add centers",
-                self._clients_max,
+                counted(self._clients_max, "client waits", "clients wait"),
                 RETRY_AFTER_MS / 1000.0,
             )
 

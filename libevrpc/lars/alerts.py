@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from libevrpc.config.lars_settings import ReporterSettings
 from libevrpc.errors import ConfigError
+from libevrpc.observe.oneline import counted
 from libevrpc.protocols.lars.codec import CallCounts, Module, parse_module
 
 MODULES_MAX = 100_000
@@ -76,7 +77,8 @@ class Alerts:
             name = f"module {module[0]}.{module[1]}"
             enough = each.calls >= self._calls_min
             if enough and self._begins((module, "errors"), each.errors / each.calls > rate):
-                lines.append(f"{name}: {each.errors} of {each.calls} calls failed, over {rate:.1%}")
+                calls = counted(each.calls, "call")
+                lines.append(f"{name}: {each.errors} of {calls} failed, over {rate:.1%}")
             if self._begins((module, "overload"), 0 < hosts <= each.overloaded):
                 lines.append(f"{name}: overloaded hosts: {each.overloaded}")
         return lines

@@ -1,4 +1,4 @@
-"""Make text of users and peers safe for one line of a log or terminal."""
+"""Write text for one line of a log or terminal: counts, and what users and peers have sent."""
 
 from __future__ import annotations
 
@@ -13,6 +13,11 @@ def visible(text: str) -> str:
     return "".join(
         each if each.isprintable() else each.encode("unicode_escape").decode() for each in text
     )
+
+
+def counted(count: int, one: str, several: str = "") -> str:
+    """Return a count with the words that fit it; `several` is `one` and an "s" unless given."""
+    return f"{count} {one if count == 1 else several or f'{one}s'}"
 
 
 def one_line(text: str) -> str:

@@ -20,7 +20,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint
 from libevrpc.observe.failures import get_logger
-from libevrpc.observe.oneline import one_line
+from libevrpc.observe.oneline import counted, one_line
 from libevrpc.registry.base import list_services
 from libevrpc.registry.record import decode_list, encode_list
 from libevrpc.registry.session import (
@@ -421,10 +421,10 @@ class SessionResolver:
         """Warn of addresses that are listed with two transports, when they are new."""
         if doubles and doubles != self._doubled:
             log.warning(
-                "registry %s lists %d addresses of %s with two transports, such as %s with %s:"
+                "registry %s lists %s of %s with two transports, such as %s with %s:"
                 " an address is one server, only its first entry is used",
                 self._registry,
-                len(doubles),
+                counted(len(doubles), "address", "addresses"),
                 self._service,
                 doubles[0],
                 doubles[0].transport or "none",

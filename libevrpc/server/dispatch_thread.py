@@ -17,6 +17,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener
+from libevrpc.observe.oneline import counted
 from libevrpc.observe.throttle import Throttle
 from libevrpc.server.process_table import ProcessTable
 
@@ -180,7 +181,7 @@ class DispatchThread:
         sock.close()
         if self._warnings.due(self.loop.now_s):
             log.error(
-                "%d connections are open, the most allowed; %d refused so far",
-                self._connections_max,
+                "%s open, the most allowed; %d refused so far",
+                counted(self._connections_max, "connection is", "connections are"),
                 self.overflowed,
             )

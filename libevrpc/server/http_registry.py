@@ -17,6 +17,7 @@ from libevrpc.aliases import also_named
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, RpcError, UsageError
 from libevrpc.observe.failures import get_logger
+from libevrpc.observe.oneline import counted
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.registry.backends.http.table import (
     DIALECTS,
@@ -302,7 +303,7 @@ class HttpRegistry:
         except ConfigError as exc:
             log.warning("%s: %s; the registry starts without servers", file.path, exc)
             return
-        log.info("%s: %d servers restored, until their heartbeats expire", file.path, count)
+        log.info("%s: %s restored, until heartbeats expire", file.path, counted(count, "server"))
 
 
 @dataclass(slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from libevrpc.config.server_settings import ServerSettings
+from libevrpc.observe.oneline import counted
 from libevrpc.protocols.http.pages import MethodPage
 from libevrpc.server.calls.internal import types_of
 from libevrpc.server.monitoring.statistics import ServerStatistics
@@ -18,8 +19,8 @@ def services_text(
 ) -> str:
     """Return each service with its methods' signatures and calls, then the measured times."""
     lines = [
-        f"{len(offers)} services, {counts.calls} calls, {counts.in_flight} in flight,"
-        f" {counts.connections} connections",
+        f"{counted(len(offers), 'service')}, {counted(counts.calls, 'call')},"
+        f" {counts.in_flight} in flight, {counted(counts.connections, 'connection')}",
     ]
     if settings.processes > 1:
         lines.append(f"of one process out of {settings.processes}; ask each at its own port")

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libevrpc.observe.oneline import CHARS_MAX, one_line
+from libevrpc.observe.oneline import CHARS_MAX, counted, one_line
 
 
 @pytest.mark.parametrize(
@@ -34,3 +34,11 @@ def test_unprintable_text_is_escaped_and_long_text_is_cut(text: str, shown: str)
 @given(st.text())
 def test_the_result_is_one_line(text: str) -> None:
     assert one_line(text).isprintable()
+
+
+def test_only_one_is_singular() -> None:
+    assert [counted(each, "center") for each in range(3)] == ["0 centers", "1 center", "2 centers"]
+    assert [counted(each, "call is", "calls are") for each in (1, 2)] == [
+        "1 call is",
+        "2 calls are",
+    ]

@@ -26,6 +26,7 @@ from libevrpc.cli.output import ExitStatus, print_json, print_line
 from libevrpc.cli.progress import progress
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import EvrpcError, RpcError, UsageError
+from libevrpc.observe.oneline import counted
 
 SPAN_S = 5.0
 """Duration of the measurement if neither -n nor -z is given."""
@@ -370,9 +371,10 @@ def _write(path: Path, text: str, mode: str) -> None:
 
 def _headline(figures: dict[str, Any]) -> str:
     return (
-        f"{figures['calls']} calls, {figures['failed']} failed, in {figures['seconds']:.2f} s:"
-        f" {figures['calls_per_s']:.0f} a second"
-        f" ({figures['callers']} callers, {figures['connections']} connections)"
+        f"{counted(figures['calls'], 'call')}, {figures['failed']} failed,"
+        f" in {figures['seconds']:.2f} s: {figures['calls_per_s']:.0f} a second"
+        f" ({counted(figures['callers'], 'caller')},"
+        f" {counted(figures['connections'], 'connection')})"
     )
 
 
@@ -381,7 +383,8 @@ def _verdict(figures: dict[str, Any]) -> list[str]:
         return []
     line = f"rate of {figures['rate']} a second {'NOT ' * (not figures['rate_reached'])}reached"
     if figures["not_started"]:
-        line += f": {figures['not_started']} calls never started, so the latencies are too low"
+        calls = counted(figures["not_started"], "call")
+        line += f": {calls} never started, so the latencies are too low"
     return [line]
 
 

@@ -26,6 +26,7 @@ from libevrpc.cli.output import (
 )
 from libevrpc.errors import ConfigError, RpcError
 from libevrpc.gen import center_pb2
+from libevrpc.observe.oneline import counted
 from libevrpc.registry.targets import Target, parse_target
 
 INTERVAL_S = 2.0
@@ -135,7 +136,9 @@ def _report(
         known = {} if trouble is None else {"trouble": trouble}
         print_json({**_to_json(status), "problems": problems, **known})
     elif given.check:
-        counts = f"{len(status.centers)} centers, {len(status.servers)} servers"
+        counts = (
+            f"{counted(len(status.centers), 'center')}, {counted(len(status.servers), 'server')}"
+        )
         print_line("; ".join(problems) or f"ok: leader {status.leader}, {counts}")
     else:
         _show(status, problems, estimated, trouble)
@@ -325,7 +328,7 @@ def _show(
         )
     if trouble:  # It follows the first line, which scripts may read.
         _show_trouble(title, trouble)
-        title = f"{len(status.centers)} centers"
+        title = counted(len(status.centers), "center")
     values = _to_json(status)
     heads = ("id", "state", "follows", "address", "heard")
     rows = [
@@ -352,7 +355,7 @@ def _show(
         )
         for each in values["servers"]
     ]
-    print_table(f"{len(servers)} servers", server_heads, servers)
+    print_table(counted(len(servers), "server"), server_heads, servers)
     if servers:
         _show_figures(values["servers"])
 

@@ -16,6 +16,7 @@ from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 from libevrpc.gen import internal_pb2
 from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
+from libevrpc.observe.oneline import counted
 from libevrpc.registry.targets import parse_target
 
 WAIT_S = 60.0
@@ -130,7 +131,7 @@ class SteerCommand:
             return
         parts = ["drained" if state.drained else "not drained", f"weight {state.weight:g}"]
         parts += [f"share {state.share_percent:g} %"] * bool(state.share_percent)
-        parts += [f"{state.in_flight} calls in flight"] * state.drained
+        parts += [f"{counted(state.in_flight, 'call')} in flight"] * state.drained
         parts += [_other_work(state)] * (state.drained and state.unfinished > state.in_flight)
         parts += [f"for all {state.processes} processes"] * (state.processes > 1)
         print_line(f"{given.address}: {', '.join(parts)}")

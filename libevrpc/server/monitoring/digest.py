@@ -26,6 +26,7 @@ from libevrpc.cluster.usage import RECENT_S
 from libevrpc.errors import StatusCode
 from libevrpc.gen.center_pb2 import DependencyFigures, Digest, Finding, MethodSpeed
 from libevrpc.observe.metrics import BUCKETS_S
+from libevrpc.observe.oneline import counted
 from libevrpc.server.calls.history import Cause, Errors
 from libevrpc.server.calls.table import CallHost
 from libevrpc.server.monitoring.totals import STEP_S
@@ -200,7 +201,7 @@ def _stuck_finding(stuck: Stuck) -> Finding:
 
 
 def _how_many(failures: int, calls: int, span: Counts) -> str:
-    return f"{failures} of {max(calls, failures)} calls in the last {span.at_s:.0f} s"
+    return f"{failures} of {counted(max(calls, failures), 'call')} in the last {span.at_s:.0f} s"
 
 
 def _own_findings(span: Counts) -> dict[tuple[object, ...], Finding]:

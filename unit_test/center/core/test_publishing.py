@@ -123,7 +123,7 @@ def test_servers_that_would_make_the_map_too_long_stay_out_and_others_may_leave(
     addresses = [entry.address for entry in pump.map_of(leader).servers]
     assert addresses == ["10.0.0.1:80", "10.0.0.2:80"]
     (complaint,) = [text for text in pump.hosts[leader].logs if "map without" in text]
-    assert complaint.startswith("map without 1 new servers: map of ")
+    assert complaint.startswith("map without 1 new server: map of ")
     pump.feed(leader, ServerGoodbye("10.0.0.1:80"))
     pump.run(0.2)
     assert [entry.address for entry in pump.map_of(leader).servers] == ["10.0.0.2:80"]

@@ -95,6 +95,6 @@ def test_slots_move_and_come_to_rest_while_a_full_map_refuses_a_server(step_work
     leader.state.report(Report("b:1", ("s",), 0.0, draining=True), 10.0)
     leader.state.report(Report("c:1", ("new",), 0.0, tags=("evrpc-share=5",)), 10.0)
     made = [leader.plan(second) for second in range(10, 150)]
-    assert "without 1 new servers" in made[-1].error
+    assert "without 1 new server:" in made[-1].error
     assert not any(leader.state.publication.newest.state().tables["s"].owners)
     assert not any(each.map for each in made[-10:])

@@ -101,7 +101,7 @@ def test_after_a_crash_calls_fail_at_once_until_the_standby_takes_over(
                 echo(request("x"))
             logged = f"address={standby.address} registry={target}"
             wait_until(
-                lambda: f"stands by {logged}: 1 of 1 nodes belong to other servers" in caplog.text
+                lambda: f"stands by {logged}: 1 of 1 node belongs to other servers" in caplog.text
             )
             assert f"announced {logged}" not in caplog.text
             killed.delete(path)

@@ -104,7 +104,7 @@ def test_the_node_of_another_server_is_described_in_one_line(zookeeper: ZooKeepe
             description = second.standby_for()
     assert (
         description
-        == f"1 of 1 nodes belong to other servers: {method.path} is 127.0.0.1:1\\nCRITICAL"
+        == f"1 of 1 node belongs to other servers: {method.path} is 127.0.0.1:1\\nCRITICAL"
     )
 
 

@@ -39,7 +39,7 @@ from libevrpc.config.client_settings import ClientSettings
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.observe.failures import get_logger
-from libevrpc.observe.oneline import one_line
+from libevrpc.observe.oneline import counted, one_line
 from libevrpc.registry.announcement import Announcement
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.backends.zookeeper.session import (
@@ -351,7 +351,8 @@ class ZooKeeperAnnounceSession:
             return ""
         more = len(found) - STANDBY_NAMED_MAX
         named = ", ".join(found[:STANDBY_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
-        return f"{len(found)} of {len(self._wanted)} nodes belong to other servers: {named}"
+        nodes = counted(len(self._wanted), "node belongs", "nodes belong")
+        return f"{len(found)} of {nodes} to other servers: {named}"
 
     def remove(self) -> None:
         """See `AnnounceSession.remove`."""
