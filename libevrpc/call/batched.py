@@ -13,6 +13,7 @@ from libevrpc.call.interception import is_async, is_generator
 from libevrpc.call.variables import call_variable
 from libevrpc.encoding.hints import BATCHED_MARK, signature_of
 from libevrpc.errors import UsageError, with_article
+from libevrpc.observe.oneline import counted
 from libevrpc.system import system
 
 _Self = TypeVar("_Self")
@@ -116,7 +117,7 @@ def batched(
     Args:
         size_max: the most items in a batch, up to 65,536.
         wait_s: how long a call waits for further ones, up to 60 s. With 0, a batch has the calls
-            that arrived while the previous one ran.
+            that arrived while the previous one ran. An own call on an idle server never waits.
         key: a function of an item. Only items with equal keys share a batch.
         idempotent: it is safe to run the handler twice for an item. If it raises for several items,
             each of them then runs again alone, so that a bad one fails no other call.
@@ -178,8 +179,8 @@ def results_of(returned: Any, count: int) -> list[Any]:
         return [TypeError(f"a batched handler returns a list, not {kind}")] * count
     results = list(returned)
     if len(results) != count:
-        text = f"the handler has returned {len(results)} results for {count} items"
-        return [TypeError(text)] * count
+        counts = f"{counted(len(results), 'result')} for {counted(count, 'item')}"
+        return [TypeError(f"the handler has returned {counts}")] * count
     return results
 
 

@@ -98,6 +98,9 @@ class ServerParts:
             checks_certificates = tls is not None and tls.authenticates
             self.ports = factories.ports(settings, bool(settings.token_file) or checks_certificates)
         self.threads = ServerThreads(settings, self.policy, self._authenticator, tls)
+        self.policy.own_calls.unfinished = lambda: (
+            call for thread in self.threads.pool for call in thread.calls.unfinished.copy()
+        )
         watch = self.threads.watch
         self.membership = Membership(server, self.state, self.ports, ready_check, watch)
         self.services = ServiceTable(

@@ -146,7 +146,7 @@ def test_the_text_is_also_withheld_if_the_list_fails_when_it_is_read(kind):
         (raising(RpcError(StatusCode.ABORTED, "for all")), {}, ["for all"] * 2),
         (raising(DeclaredError("for all")), {}, ["for all"] * 2),
         (lambda texts: list(map(ValueError, texts)), {}, [SECRET, "1.5"]),
-        (lambda texts: [texts[0]], {}, ["1 results for 2 items"] * 2),
+        (lambda texts: [texts[0]], {}, ["1 result for 2 items"] * 2),
         (lambda texts: [int(each) for each in texts], {"idempotent": True}, [SECRET, "1.5"]),
     ],
 )
@@ -240,7 +240,7 @@ class Private:
     def handler(self, text: str) -> str:
         return self._run(text)
 
-    @batched(size_max=1)
+    @batched(wait_s=0.5)  # Meanwhile, the handler's own call waits for this call.
     def batch(self, text: list[str]) -> list[str]:
         return [self._run(each) for each in text]
 
@@ -251,5 +251,5 @@ class Private:
 
 def test_a_private_method_may_raise_what_the_service_of_its_callers_declares():
     with testing.serve(Private()) as served:
-        futures = [served.client.future(f"Private.{each}", "") for each in ("handler", "batch")]
+        futures = [served.client.future(f"Private.{each}", "") for each in ("batch", "handler")]
         assert [each.exception().text for each in futures] == ["DeclaredError: 2 items"] * 2

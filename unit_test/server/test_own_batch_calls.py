@@ -96,6 +96,20 @@ def results(futures):
     return [each.result() for each in futures]
 
 
+class Other:
+    async def wait(self, seconds):
+        await asyncio.sleep(seconds)
+
+
+@contextlib.contextmanager
+def serve_busy(world, *services, **settings):
+    """Serve with an unrelated call in flight, so that a handler's first own call waits."""
+    with testing.serve(*services, Other(), **settings) as served:
+        [other] = send(world, served, "Other.wait", [1000], timeout_s=2000)
+        yield served
+        other.cancel()
+
+
 @pytest.mark.parametrize("method", ["own", "awaiting"])
 def test_own_calls_and_the_calls_of_clients_share_batches(world, kind, method):
     service = model(kind, size_max=3)
@@ -120,7 +134,7 @@ def test_all_workers_may_wait_for_batches(world, kind, workers, wait_s):
 
 def test_the_only_worker_adds_the_calls_of_clients_to_its_own(world, kind):
     service = model(kind, size_max=2, wait_s=50)
-    with testing.serve(service, workers=1) as served, world.takes(0.01 + RUN_S):
+    with serve_busy(world, service, workers=1) as served, world.takes(0.01 + RUN_S):
         results(send(world, served, "Model.own", [1]) + send(world, served, "Model.run", [2]))
     assert service.batches == [[1, 2]]
 
@@ -135,18 +149,91 @@ def test_neither_kind_of_call_passes_the_other(world, kind):
     assert service.batches == [[each] for each in range(6)]
 
 
-def test_key_and_wait_s_apply_and_a_bad_key_fails_only_its_call(world, kind):
+def test_key_and_wait_s_apply_and_an_item_without_a_key_runs_alone(world, kind):
     service = model(kind, key=len, wait_s=0.5)
+    with serve_busy(world, service) as served:
+        futures = send(world, served, "Model.own", ["a", "bb", 7, "c", 7])
+        assert results(futures) == ["aa", "bbbb", 14, "cc", 14]
+    assert service.batches == [["a", "c"], ["bb"], [7], [7]]
+
+
+@pytest.mark.parametrize("method", ["own", "awaiting"])
+def test_a_key_may_read_metadata_that_only_some_callers_send(world, kind, method):
+    service = model(kind, key=lambda _: libevrpc.current_controller().metadata["tenant"])
     with testing.serve(service) as served:
-        futures = send(world, served, "Model.own", ["a", "bb", 7, "c"])
-        assert "TypeError" in futures.pop(2).exception().text
-        assert results(futures) == ["aa", "bbbb", "cc"]
-    assert service.batches == [["a", "c"], ["bb"]]
+        futures = []
+        for item, tenant in enumerate(["", "a", "", "b", "a", ""]):
+            controller = libevrpc.ClientController(metadata={"tenant": tenant} if tenant else {})
+            futures += send(world, served, f"Model.{method}", [item], controller=controller)
+        assert "KeyError" in send(world, served, "Model.run", [9])[0].exception().text
+        assert results(futures) == [0, 2, 4, 6, 8, 10]
+    assert service.batches == [[0], [1, 4], [2], [3], [5]]
+
+
+class Loops:
+    def __init__(self, service):
+        self._service = service
+
+    def own(self, items):
+        return [self._service.own(each) for each in items]
+
+    async def awaiting(self, items):
+        return [await self._service.awaiting(each) for each in items]
+
+    async def gathering(self, items):
+        return await asyncio.gather(*map(self._service.awaiting, items))
+
+    @batched()
+    def batch(self, items):
+        return [self.own(each) for each in items]
+
+
+@pytest.mark.parametrize("method", ["own", "awaiting", "batch"])
+def test_a_loop_on_an_idle_server_never_waits(world, kind, method):
+    with testing.serve(Loops(model(kind, wait_s=50))) as served, world.takes(3 * RUN_S):
+        assert results(send(world, served, f"Loops.{method}", [[1, 2, 3]])) == [[2, 4, 6]]
+
+
+@pytest.mark.parametrize("method", ["own", "awaiting"])
+def test_a_loop_waits_only_once_for_an_unrelated_call(world, kind, method):
+    with serve_busy(world, Loops(model(kind, wait_s=5))) as served, world.takes(5 + 3 * RUN_S):
+        assert results(send(world, served, f"Loops.{method}", [[1, 2, 3]])) == [[2, 4, 6]]
+
+
+def test_an_own_call_stops_waiting_soon_after_the_other_call_has_ended(world, kind):
+    with testing.serve(model(kind, wait_s=50), Other()) as served, world.takes(RUN_S, within_s=0.1):
+        send(world, served, "Other.wait", [0.03])
+        assert results(send(world, served, "Model.own", [1])) == [2]
+
+
+@pytest.mark.parametrize("method", ["own", "awaiting"])
+def test_concurrent_loops_share_every_batch_and_do_not_wait_for_more(world, kind, method):
+    service = model(kind, wait_s=5)
+    with (
+        serve_busy(world, service, Loops(service)) as served,
+        world.takes(5 + 4 * RUN_S, within_s=0.05),
+    ):
+        results(send(world, served, f"Loops.{method}", [[1, 2, 3], [1, 2, 3, 4], [1, 2]]))
+    assert service.batches == [[1, 1, 1], [2, 2, 2], [3, 3], [4]]
+
+
+def test_the_tasks_of_one_handler_share_a_batch_on_an_idle_server(world):
+    service = model("async", wait_s=50)
+    with testing.serve(Loops(service)) as served, world.takes(RUN_S):
+        results(send(world, served, "Loops.gathering", [[1, 2, 3]]))
+    assert service.batches == [[1, 2, 3]]
+
+
+def test_a_first_own_call_does_not_shorten_the_wait_of_a_clients_call(world, kind):
+    service = model(kind, wait_s=5)
+    with testing.serve(service) as served, world.takes(5 + RUN_S):
+        results(send(world, served, "Model.run", [1]) + send(world, served, "Model.own", [2]))
+    assert service.batches == [[1, 2]]
 
 
 def test_an_item_that_fails_an_idempotent_handler_fails_no_other_own_call(world, kind):
     service = model(kind, size_max=2, wait_s=50, idempotent=True)
-    with testing.serve(service) as served:
+    with serve_busy(world, service) as served:
         good, bad = send(world, served, "Model.own", [1, None])
         assert (good.result(), "NoneType" in bad.exception().text) == (2, True)
     assert service.batches == [[1, None], [1], [None]]
@@ -275,7 +362,7 @@ def test_an_item_that_cannot_be_grouped_fails_its_own_call(world):
             raise ValueError("ambiguous")
 
     keys = {1: 0, 2: Key()}
-    with testing.serve(model("plain", key=keys.get, wait_s=0.5)) as served:
+    with serve_busy(world, model("plain", key=keys.get, wait_s=0.5)) as served:
         good, bad = send(world, served, "Model.own", [1, 2])
         assert (good.result(), bad.exception().code) == (2, StatusCode.INTERNAL)
 
@@ -298,7 +385,8 @@ class Front:
 @pytest.mark.parametrize("is_served", [True, False])
 def test_each_object_has_its_own_batches_whether_or_not_it_is_served(world, kind, is_served):
     even, odd = models = [model(kind, size_max=2, wait_s=50) for _ in range(2)]
-    with testing.serve(Front(*models), *models[:is_served]) as served, world.takes(0.03 + RUN_S):
+    services = Front(*models), *models[:is_served]
+    with serve_busy(world, *services) as served, world.takes(0.03 + RUN_S):
         assert results(send(world, served, "Front.awaiting", range(4))) == [0, 2, 4, 6]
     assert (even.batches, odd.batches) == ([[0, 2]], [[1, 3]])
 
@@ -357,14 +445,15 @@ pairs = batched(size_max=2, wait_s=50)
 )
 def test_any_kind_of_method_joins(world, method):
     service = type("Model", (), {"run": method, "own": lambda self, item: self.run(item)})()
-    with testing.serve(service) as served:
+    with serve_busy(world, service) as served:
         futures = send(world, served, "Model.own", [1]) + send(world, served, "Model.run", [2])
         assert results(futures) == [2, 2]
 
 
 def test_a_function_of_a_module_joins_behind_a_decorator(world):
     function = logged(pairs(sizes))
-    with testing.serve(type("Model", (), {"own": lambda self, item: function(item)})()) as served:
+    service = type("Model", (), {"own": lambda self, item: function(item)})()
+    with serve_busy(world, service) as served:
         assert results(send(world, served, "Model.own", [1, 2])) == [2, 2]
 
 

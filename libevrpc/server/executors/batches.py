@@ -15,7 +15,7 @@ import inspect
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Hashable, Sequence
+from collections.abc import Callable, Coroutine, Generator, Hashable, Iterable, Sequence
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from types import TracebackType
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from libevrpc.call.batched import ONE_PARAMETER, Batching, results_of
 from libevrpc.call.interception import is_async
+from libevrpc.call.scope import CallScope
 from libevrpc.call.variables import call_variable
 from libevrpc.clock import monotonic_s
 from libevrpc.encoding.hints import BATCHED_MARK, is_batched, signature_of
@@ -47,6 +48,8 @@ _BATCHES_BEGUN_MAX = 8
 would fill so many batches. Calls that have not begun can still move to another process."""
 _STOP_CHECK_S = 0.1
 """How often a batch that waits for further calls looks whether the server stops."""
+_END_CHECK_S = 0.001
+"""How soon own calls look whether the calls that they wait for have ended. Later pauses double."""
 _FAILED = "batch failed outside of its handler"
 
 
@@ -74,6 +77,7 @@ class Item:
         traceback: of its exception, before any call has raised that.
         shares_error: the handler has raised that exception for several items.
         ticket: of a served call, until its queue knows that its batch is over.
+        scope: of the served call whose handler makes this own call, if there is one.
     """
 
     value: Any
@@ -87,6 +91,7 @@ class Item:
     traceback: TracebackType | None = None
     shares_error: bool = False
     ticket: Ticket[Any] | None = None
+    scope: CallScope | None = None
 
     @property
     def ended(self) -> bool:
@@ -145,12 +150,13 @@ class Batcher:
     `OwnCalls` sets the following attributes before the first item.
 
     Attributes:
-        context, stop_notice: the server's.
+        context, stop_notice, unfinished: the server's.
         label, declared: see `Item`; those of its entry, if the method is served.
     """
 
     context: Context
     stop_notice: StopNotice
+    unfinished: Callable[[], Iterable[ServerCall]]
 
     def __init__(self, turns: Turns) -> None:
         self.turns = turns
@@ -163,9 +169,14 @@ class Batcher:
         self._warnings = Throttle()
 
     def new_item(self, call: ServerCall | None, value: Any) -> Item:
-        """Return the item of a call. An error of the key fails only that call. Thread-safe."""
-        key = None if self.batching.key is None else self.batching.key(value)
-        hash(key)
+        """Return the item of a call. An error of the key fails a client's call. Thread-safe."""
+        try:
+            key = None if self.batching.key is None else self.batching.key(value)
+            hash(key)
+        except Exception:
+            if call is not None:
+                raise
+            key = object()  # `key` may need a client's metadata. This item shares no batch.
         arrived_s = monotonic_s() if call is None else call.arrived_s
         return Item(value, key, call, arrived_s, self.label, self.declared)
 
@@ -195,12 +206,17 @@ class Batcher:
         """Remove and return the next batch, or return how long it still waits for calls."""
         size_max = self.batching.size_max
         key, group = next(iter(self._groups.items()))
-        left_s = next(iter(group)).arrived_s + self.batching.wait_s - monotonic_s()
+        waited_s = monotonic_s() - next(iter(group)).arrived_s
+        left_s = self.batching.wait_s - waited_s
         if may_wait and self.batching.wait_s and left_s > 0.0 and not self.stop_notice.is_set():
-            full = [each for each in self._groups.items() if len(each[1]) >= size_max]
-            if not full:
+            if full := [each for each in self._groups.items() if len(each[1]) >= size_max]:
+                key, group = full[0]
+            elif not (own := self._own_items()):
                 return min(left_s, _STOP_CHECK_S)
-            key, group = full[0]
+            elif self._expects_more(own):
+                return min(left_s, _STOP_CHECK_S, max(waited_s, _END_CHECK_S))
+            else:
+                key, group = own[0].key, self._groups[own[0].key]
         batch: list[Item] = []
         skipped: list[Item] = []
         for item in group:
@@ -211,7 +227,27 @@ class Batcher:
             self._remove(item)
         if group:
             self._groups[key] = self._groups.pop(key)
+        this_batch = object()
+        for item in batch:
+            if item.scope is not None:
+                item.scope.last_batch = this_batch
         return batch
+
+    def _own_items(self) -> list[Item]:
+        return [item for group in self._groups.values() for item in group if item.call is None]
+
+    def _expects_more(self, own: list[Item]) -> bool:
+        """Return True if own calls are to wait for a served call that may yet add an item.
+
+        A handler's first own call waits for any other call. Later ones wait only for the handlers
+        of its last batch, or an open stream would cost a loop `wait_s` for each of its items.
+        """
+        present = {item.scope for item in own}
+        absent = {call.scope for call in self.unfinished()} - present
+        if all(each is not None and each.last_batch is None for each in present):
+            return bool(absent)
+        batches = {each.last_batch for each in present if each is not None} - {None}
+        return any(each.last_batch in batches for each in absent)
 
     async def _results(self, batch: list[Item]) -> list[Any]:
         """Return the result or the exception of each item. A plain handler never suspends this."""
@@ -481,9 +517,8 @@ class TaskBatcher(Batcher):
         if item.call is not None:
             item.ticket = item.call.ticket()
             self._queue.add(item.ticket)
-        if self.running is None and (
-            self._start is None or len(self._groups[item.key]) == self.batching.size_max
-        ):
+        may_end_wait = item.call is None or len(self._groups[item.key]) == self.batching.size_max
+        if self.running is None and (self._start is None or may_end_wait):
             self._plan(0.0)
         try:
             return await result

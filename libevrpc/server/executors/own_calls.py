@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import Context
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from libevrpc.call.batched import OWN_CALLS, Batching
 from libevrpc.net.eventloop import running_asyncio_loop
-from libevrpc.server.calls.call import running_call
+from libevrpc.server.calls.call import ServerCall, running_call
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.batches import WITHIN, Batcher, Item, TaskBatcher, WorkerBatcher
 from libevrpc.server.executors.turns import Turns, turns_of
@@ -26,10 +26,12 @@ class OwnCalls:
 
     Attributes:
         loop: of the server's async handlers, if it has any.
+        unfinished: returns the calls that the server has admitted and not finished.
     """
 
     def __init__(self, context: Context, stop_notice: StopNotice) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
+        self.unfinished: Callable[[], Iterable[ServerCall]] = tuple
         self._context = context
         self._stop_notice = stop_notice
         # By `Turns`, and by loop unless it is the server's. If two threads each make a batcher for
@@ -96,6 +98,7 @@ class OwnCalls:
     def _keep(self, batcher: Batcher, loop: object) -> Any:
         batcher.context = self._context
         batcher.stop_notice = self._stop_notice
+        batcher.unfinished = self.unfinished
         self._batchers[batcher.turns, loop] = batcher
         return batcher
 
@@ -111,6 +114,7 @@ def _own_item(batcher: Batcher, value: Any, end_wait: Callable[[], object]) -> I
     item = batcher.new_item(None, value)
     item.end_wait = end_wait
     if (call := running_call()) is not None:
+        item.scope = call.scope
         item.declared += call.entry.declared_kinds
     elif (within := WITHIN.get()) is not None:
         item.declared += within.declared
