@@ -9,7 +9,10 @@ import inspect
 import os
 import sys
 from collections.abc import Callable
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from libevrpc.compat import DEFAULT_EDITION, Rule
@@ -65,27 +68,61 @@ def _make_importable(file: Path, edition: str) -> str:
     root = file.parent
     while root.name.isidentifier() and (root / "__init__.py").is_file():
         root = root.parent
-    if _has_relative_import(file):
-        root = min(root, file.parent.parent)  # A package need not have an __init__.py (PEP 420).
-    elif not Rule.IMPORTS_FILE_WITH_PACKAGE.holds(edition):
+    relative = _relative_imports(file)
+    # A relative import that is not indented always runs, so the file needs its package.
+    may_be_script = all(each.col_offset for each in relative) and (
+        root == file.parent or not Rule.IMPORTS_FILE_WITH_PACKAGE.holds(edition)
+    )
+    # A package need not have an __init__.py (PEP 420).
+    base = min(root, file.parent.parent) if relative else root
+    parts = file.relative_to(base).with_suffix("").parts
+    if may_be_script and not (relative and _can_import(parts[0], base)):
         sys.path.insert(0, str(file.parent))
         if root != file.parent:
             sys.path.append(str(root))  # for `from shop import models`
         return file.stem
-    sys.path.insert(0, str(root))
-    return ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+    sys.path.insert(0, str(base))
+    name = ".".join(parts).removesuffix(".__init__")
+    if may_be_script:
+        sys.path.append(str(file.parent))  # last, so that no neighbour hides an installed module
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Alias(file, name))
+    return name
 
 
-def _has_relative_import(file: Path) -> bool:
-    """Return True if a file needs its package. A conditional import may have a fallback."""
+def _relative_imports(file: Path) -> list[ast.ImportFrom]:
+    """Return a file's relative imports, except conditional ones, which may have a fallback."""
     try:
         nodes: list[ast.AST] = [ast.parse(file.read_bytes())]
     except (OSError, SyntaxError, ValueError):  # The import reports these.
-        return False
+        return []
     for node in nodes:
         if not isinstance(node, ast.If | ast.Try):
             nodes += ast.iter_child_nodes(node)
-    return any(isinstance(node, ast.ImportFrom) and node.level for node in nodes)
+    return [node for node in nodes if isinstance(node, ast.ImportFrom) and node.level]
+
+
+def _can_import(folder: str, base: Path) -> bool:
+    """Return False if the name of a folder in `base` has a dot, or is that of another module."""
+    found = PathFinder.find_spec(folder, [str(base), *sys.path])
+    found = getattr(sys.modules.get(folder), "__spec__", found)
+    places = map(os.path.realpath, getattr(found, "submodule_search_locations", None) or ())
+    return "." not in folder and os.path.realpath(base / folder) in places
+
+
+class _Alias(Loader):
+    """Gives neighbours that import a file by its plain name the module `name`, not a copy."""
+
+    def __init__(self, file: Path, name: str) -> None:
+        self._file, self._name = file, name
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        """See `importlib.abc.MetaPathFinder`."""
+        found = PathFinder.find_spec(name) if name == self._file.stem else None
+        return ModuleSpec(name, self) if found and found.origin == str(self._file) else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Replace the module. An import returns what `sys.modules` has after this call."""
+        sys.modules[module.__name__] = importlib.import_module(self._name)
 
 
 def load_objects(target: str, edition: str) -> list[Any]:
