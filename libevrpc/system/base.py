@@ -191,6 +191,10 @@ class Files(ABC):
         """Rename a closed file over another one, atomically."""
         source.replace(target)
 
+    def set_owner(self, fd: int, user: int, group: int) -> bool:
+        """Give an open file to a user and a group; return False if either is refused."""
+        return True
+
     def is_on_read_only_mount(self, fd: int) -> bool:
         """Return True if the mode of an open file cannot be changed for this reason."""
         return False

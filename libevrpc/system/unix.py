@@ -132,6 +132,14 @@ class Unix(System):
         finally:
             os.close(fd)
 
+    def set_owner(self, fd: int, user: int, group: int) -> bool:
+        """See `Files`. Without privileges, a user can still choose among own groups (chown(2))."""
+        for owner in ((-1, group), (user, -1)):
+            with contextlib.suppress(OSError):
+                os.fchown(fd, *owner)
+        status = os.fstat(fd)
+        return (status.st_uid, status.st_gid) == (user, group)
+
     def is_on_read_only_mount(self, fd: int) -> bool:
         """See `Files`."""
         return bool(os.fstatvfs(fd).f_flag & os.ST_RDONLY)

@@ -24,7 +24,7 @@ from center.centers_list import CENTERS_MAX
 from center.peers.keys import open_key_ring
 from center.startup import load_center
 from libevrpc.cli.keys import certificates, curve
-from libevrpc.cli.keys.cluster import open_cluster
+from libevrpc.cli.keys.cluster import BUNDLE, BUNDLE_PASSWORD, open_cluster
 from libevrpc.cli.main import main
 from libevrpc.clock import unix_s
 from libevrpc.config.kinds import KINDS
@@ -449,3 +449,54 @@ def test_a_caller_may_have_its_own_name_as_a_host(keygen):
     keygen("identity keys/pay --serves Pay --callers orders,web")
     keygen("identity keys/web --serves Web --hosts web")
     assert "allow = *=orders web" in Path("keys/pay/libevrpc.ini").read_text()
+
+
+def owners(folder):
+    return {each.name: (each.stat().st_uid, each.stat().st_gid) for each in Path(folder).iterdir()}
+
+
+as_root = pytest.mark.skipif(not system.has_file_modes or system.user_id(), reason="needs root")
+
+
+@as_root
+def test_replaced_files_keep_their_owners_and_new_ones_get_the_folders(cluster, keygen):
+    Path("keys/ops/tls.pem").rename("linked.pem")
+    Path("keys/ops/tls.pem").symlink_to(Path("linked.pem").absolute())
+    for number, path in enumerate(sorted(Path("keys").glob("*/*"))):
+        os.chown(path, 1000 + number, 2000 + number)
+    os.chown("keys/ops", 998, 999)
+    before = {each: owners(each) for each in Path("keys").glob("*/")}
+    before[Path("keys/ops")] |= dict.fromkeys([BUNDLE, BUNDLE_PASSWORD], (998, 999))
+    keygen("identity keys/ops --renew --browser")
+    keygen("identity keys/orders --serves Orders")
+    keygen("identity keys/other --admin")
+    assert "chown" not in str(keygen("cluster keys --renew"))
+    assert {each: owners(each) for each in before} == before
+    assert Path("keys/ops/tls.pem").is_symlink()
+
+
+@as_root
+def test_a_command_that_fails_restores_the_owners(cluster, refuse, monkeypatch):
+    def fail(folder):
+        raise OSError(errno.EIO, "the disk has failed")
+
+    os.chown("keys/ops/tls.pem", 998, 999)
+    monkeypatch.setattr(system, "sync_folder", fail)
+    refuse("cluster keys --renew", "the disk has failed")
+    assert owners("keys/ops")["tls.pem"] == (998, 999)
+
+
+@as_root
+def test_a_user_who_may_not_set_the_owner_keeps_the_group_and_gets_a_note(
+    cluster, keygen, monkeypatch
+):
+    def only_groups(fd, user, group, fchown=os.fchown):
+        if user != -1:
+            raise PermissionError
+        fchown(fd, user, group)
+
+    os.chown("keys/ops/tls.pem", 998, 999)
+    monkeypatch.setattr(os, "fchown", only_groups)
+    [note] = [each for each in keygen("cluster keys --renew")["notes"] if "chown 998:999" in each]
+    assert note.startswith("keys/ops/tls.pem ")
+    assert owners("keys/ops")["tls.pem"] == (0, 999)

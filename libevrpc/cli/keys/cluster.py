@@ -161,6 +161,7 @@ class Cluster:
         # The roster comes last, so that it names no member whose files a killed command has lost.
         self.changes.put(self.root / AUTHORITY / ROSTER, self.roster.encode())
         self.changes.apply()
+        self.notes += self.changes.notes
 
     @property
     def changed_files(self) -> list[Path]:
