@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from libevrpc.aliases import also_named
+from libevrpc.config.patterns import ACCESS_SETTINGS
+from libevrpc.config.quotes import has_quoted_name
 from libevrpc.config.rules import Rule, require
 from libevrpc.errors import ConfigError
 
@@ -71,6 +73,10 @@ class Settings(_WithOrigins):
             if value is not each.default:
                 complaint = each.metadata["rule"].complaint(value)
                 require(complaint is None, f"{name} = {value}: {complaint}", name)
+                for rule in value if name in (*ACCESS_SETTINGS, "admins") else ():
+                    # Removing them would be a guess: "billing ops" may mean one name or two.
+                    cause = "a quote would be part of a name; write names without quotes"
+                    require(not has_quoted_name(rule), f"{name}: {rule}: {cause}", name)
         self._check_together_()
 
     def _check_together_(self) -> None:

@@ -16,6 +16,7 @@ from itertools import pairwise, repeat
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from libevrpc.clock import monotonic_s
+from libevrpc.config.quotes import has_quoted_name
 from libevrpc.config.textfile import cannot_read, decode_text
 from libevrpc.errors import ConfigError
 from libevrpc.system import system
@@ -173,6 +174,8 @@ def read_tokens(path: str) -> Tokens | None:
         if line and not line.startswith("#"):
             tokens.append(line)
             names.append(named[1] if named else "")
+            if has_quoted_name(names[-1]):
+                log.warning("%s:%d: this name has quotes, so no rule matches it", path, number)
         elif named:  # it may be left from a revoked token, so it must not name a later one
             log.warning("%s:%d: this name is ignored: no token is on the next line", path, number)
     for token in tokens:
