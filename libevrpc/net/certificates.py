@@ -28,8 +28,20 @@ class Validity(NamedTuple):
     end_s: int
 
 
+class Authority(Validity):
+    """The period of a certificate in the CA file `path`."""
+
+    path: str
+
+
 Chain = tuple[Validity, ...]
-"""The periods of the certificates that are sent together; empty if they are unknown."""
+"""The periods of the certificates that are sent together, and perhaps that of their `Authority`."""
+
+
+class _Certificate(NamedTuple):
+    issuer: bytes
+    validity: Validity
+    subject: bytes
 
 
 def chain_of_pem(text: bytes) -> Chain:
@@ -37,20 +49,42 @@ def chain_of_pem(text: bytes) -> Chain:
 
     A certificate whose dates cannot be read is left out.
     """
-    chain = []
-    for number, (label, encoded) in enumerate(_PEM_BLOCK.findall(text)):
-        if number == 0 or label != b"TRUSTED ":  # OpenSSL skips that label after the first block
-            with contextlib.suppress(ValueError):
-                chain.append(_validity(binascii.a2b_base64(encoded)))
-    return tuple(chain)
+    return tuple(each.validity for each in _certificates(text))
 
 
-def chain_of_file(path: str) -> Chain:
-    """Return `chain_of_pem` of a file; nothing if it cannot be read."""
+def chain_of_file(path: str, ca_path: str = "") -> Chain:
+    """Return `chain_of_pem` of a file, and the period of the authority that counts in a CA file.
+
+    That is the chain's issuer, or else the one that ends last. Bundles keep expired roots, and
+    the old authority stays for a while after a rotation.
+    """
+    sent, trusted = _certificates(_read(path)), _certificates(_read(ca_path), is_sent=False)
+    chain = tuple(each.validity for each in sent)
+    if not trusted:
+        return chain
+    # OpenSSL stops at the first trusted issuer (X509_V_FLAG_TRUSTED_FIRST), so later ones may end.
+    issuers = ([ca for ca in trusted if ca.subject == each.issuer] for each in sent)
+    last = max(next(filter(None, issuers), trusted), key=lambda each: each.validity.end_s)
+    authority = Authority(*last.validity)
+    authority.path = ca_path
+    return (*chain, authority)
+
+
+def _read(path: str) -> bytes:
     with contextlib.suppress(OSError):
         if os.path.isfile(path):  # OpenSSL has emptied a pipe, and a second read could block
-            return chain_of_pem(Path(path).read_bytes())
-    return ()
+            return Path(path).read_bytes()
+    return b""
+
+
+def _certificates(text: bytes, *, is_sent: bool = True) -> list[_Certificate]:
+    found = []
+    for number, (label, encoded) in enumerate(_PEM_BLOCK.findall(text)):
+        # In a chain, OpenSSL skips that label after the first block.
+        if not (is_sent and number and label == b"TRUSTED "):
+            with contextlib.suppress(ValueError):
+                found.append(_parsed(binascii.a2b_base64(encoded)))
+    return found
 
 
 def chain_of_context(context: ssl.SSLContext) -> Chain:
@@ -76,21 +110,23 @@ def chain_of_context(context: ssl.SSLContext) -> Chain:
                 if side is client:
                     break
         client.do_handshake()
-        return (_validity(client.getpeercert(binary_form=True) or b""),)
+        return (_parsed(client.getpeercert(binary_form=True) or b"").validity,)
     return ()
 
 
-def _validity(certificate: bytes) -> Validity:
-    """Return the period of a certificate in DER (RFC 5280, 4.1), or raise ValueError."""
+def _parsed(certificate: bytes) -> _Certificate:
+    """Return the names and period of a certificate in DER (RFC 5280, 4.1), or raise ValueError."""
     _, signed, _ = _split(certificate)
     _, fields, _ = _split(signed)
     has_version = fields.startswith(bytes([_VERSION_TAG]))
     for _ in range(has_version + 3):  # then the serial number, the algorithm and the issuer
-        _, _, fields = _split(fields)
-    _, times, _ = _split(fields)
+        _, issuer, fields = _split(fields)
+    _, times, fields = _split(fields)
+    _, subject, _ = _split(fields)
     start_tag, start, times = _split(times)
     end_tag, end, _ = _split(times)
-    return Validity(_seconds(start_tag, start), _seconds(end_tag, end))
+    validity = Validity(_seconds(start_tag, start), _seconds(end_tag, end))
+    return _Certificate(issuer, validity, subject)
 
 
 def _split(data: bytes) -> tuple[int, bytes, bytes]:

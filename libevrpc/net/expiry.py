@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from libevrpc.clock import unix_s
-from libevrpc.net.certificates import Chain, Validity
+from libevrpc.net.certificates import Authority, Chain, Validity
 from libevrpc.observe.metrics import Metric, single
 
 if TYPE_CHECKING:
@@ -31,25 +31,29 @@ def _warning_s(validity: Validity) -> int:
 
 
 def warn_of_expiry(path: str, chain: Chain, now_s: int) -> None:
-    """Log the first end among the certificates that are near theirs or past it. Any thread.
+    """Log each file's first end among the certificates that are near or past it. Any thread.
 
     Args:
         path: of the chain's file; empty if it has none.
         chain: the certificates.
         now_s: the wall clock.
     """
-    if ends := [each.end_s for each in chain if now_s >= _warning_s(each)]:
-        warn_once(path, min(ends), now_s >= min(ends))
+    due = [each for each in chain if now_s >= _warning_s(each)]
+    if ends := [each.end_s for each in due if not isinstance(each, Authority)]:
+        place = f"tls_cert_file = {path}: a certificate" if path else "a certificate of this server"
+        warn_once(place, min(ends), now_s >= min(ends))
+    for each in due:
+        if isinstance(each, Authority):
+            warn_once(f"tls_ca_file = {each.path}: a certificate", each.end_s, now_s >= each.end_s)
 
 
 @lru_cache(maxsize=256)  # for the whole process, since a program may make a client for each call
-def warn_once(path: str, end_s: int, has_expired: bool) -> None:
+def warn_once(place: str, end_s: int, has_expired: bool) -> None:
     """Log that a certificate expires or has expired, unless this process has logged that."""
-    place = f"tls_cert_file = {path}: a certificate" if path else "a certificate of this server"
     # `fromtimestamp` refuses distant years on Windows.
     end = f"{datetime.fromtimestamp(0, UTC) + timedelta(seconds=end_s):%Y-%m-%d %H:%M:%S} UTC"
     if has_expired:
-        log.warning("%s expired at %s, so peers that check it refuse it; renew it", place, end)
+        log.warning("%s expired at %s, so handshakes that check it fail; renew it", place, end)
     else:
         log.warning("%s expires at %s; renew it", place, end)
 
@@ -61,12 +65,12 @@ def expiry_metrics(chain: Chain) -> list[Metric]:
     return [
         single(
             "server_certificate_expiry_timestamp_seconds",
-            "When the first certificate of the served chain expires",
+            "When the first certificate of the served chain or its authority expires",
             min(each.end_s for each in chain),
         ),
         single(
             "server_certificate_warning_timestamp_seconds",
-            "From when a certificate of the served chain is near its end",
+            "From when a certificate of the served chain or its authority is near its end",
             min(map(_warning_s, chain)),
         ),
     ]

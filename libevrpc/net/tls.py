@@ -312,7 +312,7 @@ class AcceptedSocket(TlsSocket):
 
 
 class _Loaded(NamedTuple):
-    """A context and the certificates that it sends; None if only the program knows them."""
+    """A context and the periods of its certificates; None if only the program knows them."""
 
     context: ssl.SSLContext
     chain: Chain | None
@@ -361,7 +361,7 @@ class ServerTls:
         return self._loaded().context
 
     def chain(self) -> Chain:
-        """Return the periods of the certificates that a new connection gets."""
+        """Return the periods of the certificates on which a new connection depends."""
         context, chain = self._loaded()
         # The result is not kept, since a program may load another certificate into its context.
         return chain_of_context(context) if chain is None else chain
@@ -447,7 +447,8 @@ def _contexts(
     """Return what returns the context for each new connection."""
 
     def read() -> _Loaded:
-        return _Loaded(_load(settings, protocol, alpn), chain_of_file(settings.tls_cert_file))
+        context = _load(settings, protocol, alpn)
+        return _Loaded(context, chain_of_file(settings.tls_cert_file, settings.tls_ca_file))
 
     if given is None:
         paths = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file

@@ -10,6 +10,9 @@ from datetime import UTC, datetime
 import pytest
 import trustme
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 import libevrpc.grpc
 from libevrpc import RpcClient
@@ -224,6 +227,68 @@ def test_a_renewal_moves_warnings_and_metrics(write, loop, wait):
     assert values(tls.metrics())[END] == START_S + 2 * HOUR_S
     write(*issue(START_S, START_S + DAY_S))
     assert values(tls.metrics())[END] == START_S + DAY_S
+
+
+def authority(name, end_s):
+    """Return a CA with this name, whose certificate lasts 1,000 days."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name.from_rfc4514_string(f"CN={name}")
+    start, end = (datetime.fromtimestamp(each, UTC) for each in (end_s - 1000 * DAY_S, end_s))
+    made = x509.CertificateBuilder(subject, subject, key.public_key(), 1, start, end)
+    made = made.add_extension(x509.BasicConstraints(True, None), True)
+    made = made.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
+    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    return trustme.CA.from_pem(made.sign(key, SHA256()).public_bytes(Encoding.PEM), secret)
+
+
+@pytest.mark.parametrize(
+    ("ends", "counted"),
+    [
+        ([("own", 50)], 50),
+        ([("expired", -900), ("own", 50), ("other", 900)], 50),
+        ([("old", 10), ("own", 900)], 900),
+        ([("own", 10), ("own", 900), ("own", -5)], 900),
+        ([("expired", -900), ("other", 70), ("old", 60)], 70),
+    ],
+)
+def test_which_authority_of_a_file_counts(write, tmp_path, ends, counted):
+    texts = [authority(name, START_S + days * DAY_S).cert_pem.bytes() for name, days in ends]
+    (tmp_path / "ca").write_bytes(b"".join(texts))
+    path = write(*issue(START_S, START_S + 2000 * DAY_S, authority("own", START_S)))
+    settings = ServerSettings(tls_cert_file=path, tls_ca_file=str(tmp_path / "ca"))
+    end_s = START_S + counted * DAY_S
+    assert values(ServerTls(settings, None).metrics()) == {END: end_s, WARNING: end_s - 30 * DAY_S}
+
+
+def test_the_issuer_of_a_trusted_intermediate_does_not_count(write, tmp_path):
+    root = authority("root", START_S)
+    child = root.create_child_ca()
+    (tmp_path / "ca").write_bytes(root.cert_pem.bytes() + child.cert_pem.bytes())
+    chain = chain_of_file(write(*issue(issuer=child)), str(tmp_path / "ca"))
+    assert chain[-1:] == periods(child.cert_pem.bytes())
+
+
+def test_an_idle_server_warns_of_its_authority_until_that_is_renewed(write, tmp_path, loop, wait):
+    own, trusted = authority("own", START_S + 31 * DAY_S), tmp_path / "ca"
+    own.cert_pem.write_to_path(trusted)
+    path = write(*issue(START_S, START_S + 365 * DAY_S, own))
+    ServerTls(ServerSettings(tls_cert_file=path, tls_ca_file=str(trusted)), None).watch(loop)
+    assert wait(0) == []
+    (line,) = wait(DAY_S)
+    assert line.startswith(f"tls_ca_file = {trusted}: a certificate expires at")
+    authority("own", START_S + 900 * DAY_S).cert_pem.write_to_path(trusted, append=True)
+    assert wait(30 * DAY_S) == []
+
+
+@pytest.mark.live
+def test_a_client_without_a_certificate_warns_of_its_authority(rpc_serve, write, logged, tmp_path):
+    own = authority("own", unix_s() + DAY_S)
+    served = rpc_serve(Foo(), tls_cert_file=write(*issue(START_S, unix_s() * 2, own)))
+    own.cert_pem.write_to_path(tmp_path / "ca")
+    with RpcClient(served.address, tls_ca_file=tmp_path / "ca") as client:
+        assert client.call("Foo.Sum", 1, 2) == 3
+    (line,) = logged()
+    assert line.startswith("tls_ca_file = ")
 
 
 def test_the_wall_clock_jumps(write, loop, wall, wait):
