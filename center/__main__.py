@@ -62,6 +62,7 @@ def parser(program: str = "python -m center") -> Parser:
         "--parent-fd", type=open_descriptor, action="append", default=[], help=argparse.SUPPRESS
     )
     made.add_argument("--log-level", choices=("debug", "info", "warning", "error"))
+    made.add_argument("--token-file", metavar="FILE", help="file with the tokens of callers")
     made.add_argument(
         "--register",
         metavar="RULES",
@@ -118,6 +119,7 @@ def run(given: argparse.Namespace) -> int:
         settings={
             "data_dir": given.data_dir,
             "log_level": given.log_level,
+            "token_file": given.token_file,
             "register": given.register and ",".join(given.register),
         },
     )

@@ -170,7 +170,7 @@ def folder(tmp_path, monkeypatch):
 )
 def test_rules_that_cannot_work_stop_the_start(folder, rules, tokens, reason):
     (folder / "c.ini").write_text(f"[center]\nregister = {rules}\ntoken_file = {tokens}\n")
-    with pytest.raises(ConfigError, match=f"c.ini:2: register.*{reason}"):
+    with pytest.raises(ConfigError, match=f"c.ini:2: .*register.*{reason}"):
         load_center(1, config="c.ini")
 
 
@@ -182,6 +182,11 @@ def test_an_unknown_identity_is_a_warning(folder):
 def test_the_flag_may_be_repeated(folder, capsys):
     assert main(["--id", "1", "--register", "A=a", "--register", "A=b"]) == 2
     assert "A has two rules" in capsys.readouterr().err
+
+
+def test_the_flag_names_the_token_file(folder, capsys):
+    assert main(["--id", "1", "--register", "A=a", "--token-file", "missing"]) == 2
+    assert "token_file = missing: cannot read it" in capsys.readouterr().err
 
 
 def check_reader_and_writer(node, reader, writer):
