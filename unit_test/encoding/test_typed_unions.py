@@ -4,6 +4,8 @@ import base64
 import gc
 import json
 import random
+import sys
+import types
 from collections.abc import Mapping
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, timedelta
@@ -337,3 +339,23 @@ def test_a_tuple_beside_a_constrained_member_does_not_crash_msgspec(kind):
     gc.collect()
     with pytest.raises(RpcError):
         received(hint, 0, kind)
+
+
+@pytest.mark.parametrize("more", ["", "data: bytes = b''"])
+def test_pydantic_studies_a_recursive_union_only_a_few_times(more, monkeypatch):
+    """Each adapter describes all classes of the union, so one for each field is quadratic."""
+    module = types.ModuleType("trees")
+    monkeypatch.setitem(sys.modules, "trees", module)
+    source = "from __future__ import annotations\nfrom dataclasses import dataclass\n"
+    for n in range(8):
+        source += f"@dataclass\nclass Leaf{n}: leaf{n}: int\n"
+        source += (
+            f"@dataclass\nclass Node{n}: value{n}: int; inner: Node | Leaf{n} | None; {more}\n"
+        )
+    exec(f"{source}Node = {' | '.join(f'Node{n}' for n in range(8))}", vars(module))
+    made = []
+    make = pydantic.TypeAdapter
+    monkeypatch.setattr(pydantic, "TypeAdapter", lambda hint: made.append(hint) or make(hint))
+    value = module.Node3(1, module.Node5(2, module.Leaf5(3)))
+    assert passed(module.Node, value) == returned(module.Node, value) == value
+    assert 1 <= len(made) <= 3

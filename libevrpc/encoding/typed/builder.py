@@ -71,6 +71,7 @@ from libevrpc.encoding.typed.own_types import REGISTERED, Conversion, conversion
 from libevrpc.encoding.typed.places import (
     IMPORT_IT,
     hints_in,
+    identity_of,
     place_of,
     records_in,
 )
@@ -187,6 +188,7 @@ class _Builder:
         # A class has one form for each of its tags, so that one that contains itself ends.
         self._records: dict[tuple[Record, Tag | None], RecordForm] = {}
         self._converting: list[type] = []
+        self._read_by_pydantic: dict[object, Hint] = {}  # It keeps the identities valid.
         self._label = ""  # the field that is being built, for the texts of errors
         self.is_basic = True
 
@@ -391,7 +393,7 @@ class _Builder:
         whole = self._by_pydantic(hint, problem)
         if all(isinstance(self._joined(each), PydanticForm) for each in others):
             return whole
-        if differs_in_pydantic(hint) or _problem_for_pydantic(whole):
+        if differs_in_pydantic(hint) or not self._can_pydantic_read(whole):
             return self._choice(whole, members)
         return whole
 
@@ -402,9 +404,22 @@ class _Builder:
     def _choice(self, whole: PydanticForm, members: list[Form]) -> Form:
         """Return the `ChoiceForm` that takes the place of Pydantic's form of a union."""
         parts = list(map(self._joined, members))
-        if _problem_for_pydantic(whole):
-            return ChoiceForm(whole.hint, parts, None)
-        return ChoiceForm(whole.hint, parts, whole)
+        return ChoiceForm(whole.hint, parts, whole if self._can_pydantic_read(whole) else None)
+
+    def _can_pydantic_read(self, union: PydanticForm) -> bool:
+        """Ask Pydantic about a union, unless it has accepted that as a part of another one.
+
+        Pydantic studies all classes within the union, which in a recursive type are all of them.
+        """
+        if identity_of(union.hint) in self._read_by_pydantic:
+            return True
+        if _problem_for_pydantic(union):
+            return False
+        parts = list(hints_in(union.hint, in_models=False))
+        # A class with a configuration may allow types that Pydantic does not read elsewhere.
+        if not any(hasattr(each, "__pydantic_config__") for each in parts):
+            self._read_by_pydantic |= {identity_of(each): each for each in parts}
+        return True
 
     def _tagged(self, members: list[Form]) -> list[Form]:
         """Give the classes in a union their tags, if a `Literal` field tells them apart."""

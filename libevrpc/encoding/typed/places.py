@@ -36,7 +36,7 @@ def hints_in(*given: Hint, in_models: bool = True, in_records: bool = True) -> I
     seen = set()
     for each in hints:  # it grows, and keeps each hint alive, so that its id stays unique
         # A generic alias that contains itself makes a new, equal hint at each level.
-        identity = (id(origin_of(each)), *map(id, get_args(each)))
+        identity = identity_of(each)
         if identity in seen:
             continue
         seen.add(identity)
@@ -52,6 +52,11 @@ def hints_in(*given: Hint, in_models: bool = True, in_records: bool = True) -> I
             hints.append(conversion.sent_as)
         elif in_records and (record := record_of(each)) and (in_models or not record.is_pydantic):
             hints += (field.hint for field in record.fields.values())
+
+
+def identity_of(hint: Hint) -> tuple[int, ...]:
+    """Return a key that is the same for hints with the same parts, as long as they are alive."""
+    return id(origin_of(hint)), *map(id, get_args(hint))
 
 
 def records_in(*hints: Hint) -> list[Record]:
@@ -248,7 +253,7 @@ class Place:
         """The hints of the keys and of the values of each member that is a mapping."""
         found = []
         for member in self.members:
-            if _is_container(member, Mapping):
+            if is_container(member, Mapping):
                 key, value, *_ = (*get_args(member), Any, Any)
                 found.append((key, value))
         if self.is_open:
@@ -285,7 +290,7 @@ class Place:
                 own += enumerate((field.hint for field in record.fields.values()), first)
             elif origin_of(member) is tuple and arguments and ... not in arguments:
                 own += enumerate(arguments)
-            elif _is_container(member, Iterable) and not _is_container(member, Mapping):
+            elif is_container(member, Iterable) and not is_container(member, Mapping):
                 others.append(next(iter(arguments), Any))
         return _Parts.of(own, others)
 
@@ -308,7 +313,8 @@ def _classes_of(members: list[Hint]) -> frozenset[type]:
     return frozenset(classes)
 
 
-def _is_container(hint: Hint, base: type) -> bool:
+def is_container(hint: Hint, base: type) -> bool:
+    """Return True for a kind of `base` that is sent as its items, as a text or a record is not."""
     kind = origin_of(hint)
     if not isinstance(kind, type) or issubclass(kind, (str, *BYTES)):
         return False

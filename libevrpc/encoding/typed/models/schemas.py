@@ -125,6 +125,14 @@ class Schema:
                 error.problem += "; it is None"
         raise error
 
+    def read_with_objects(self, data: Value) -> Value:
+        """Do `read` for decoded JSON in which some parts have their classes already."""
+        try:
+            # Only lax rules take JSON's forms among Python's objects, such as a date as text.
+            return self._validator.validate_python(data, strict=False)
+        except pydantic.ValidationError as exc:
+            raise InvalidError(exc) from None
+
     def dump(self, value: Value, **options: Any) -> Plain:
         """Return a value in JSON's types, by default in the form that `read` is meant to read."""
         options = {"round_trip": True, "warnings": False} | options
@@ -287,13 +295,20 @@ def nodes_in(schema: object) -> Iterator[Node]:
 
 
 def schema_of(hint: Hint) -> Schema:
-    """Return the schema of a hint. Only those of classes are kept: `A | B` equals `B | A`."""
+    """Return the schema of a hint, which is kept if the hint has a hash."""
     if isinstance(hint, type):
-        return _kept_schema(hint)
+        return _kept_schema(hint, "")
+    try:
+        hash(hint)
+    except TypeError:
+        return Schema(hint)
+    return _kept_schema(hint, repr(hint))
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def _kept_schema(hint: Hint, spelling: str) -> Schema:
+    """Make a schema. `A | B` equals `B | A` but is read otherwise, so the spelling counts too."""
     return Schema(hint)
-
-
-_kept_schema = lru_cache(maxsize=KEPT_MAX)(Schema)
 
 
 @lru_cache(maxsize=KEPT_MAX)
