@@ -91,7 +91,7 @@ def security(about: str) -> Any:
 
 def decoded_bytes() -> Any:
     """Declare the setting `decoded_bytes_max` of servers and clients."""
-    about = "maximum memory that the values of one received message of a typed service may take"
+    about = "limit of the estimated memory of the values in one received message of a typed service"
     return setting(400 * MIB, about, MIB)
 
 

@@ -115,7 +115,7 @@ class ServerArguments(TypedDict, total=False):
     ready_needs_registry: bool | None
     """Fail readiness probes until each registry has confirmed the server's first registration. Later outages of a registry do not affect the probes. Edition 0.4 turns it on if there is a registry."""
     decoded_bytes_max: int | None
-    """Maximum memory that the values of one received message of a typed service may take."""
+    """Limit of the estimated memory of the values in one received message of a typed service."""
     edition: Literal["0.2", "0.3", "0.4"] | None
     """Set of rules and defaults; a new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
     stuck_s: float | None
@@ -223,7 +223,7 @@ class ClientArguments(TypedDict, total=False):
     spread_processes: bool | None
     """Ask each listed server for its processes, and spread the calls over their own ports (PRPC only). Otherwise, the shared port of a server leads to one process."""
     decoded_bytes_max: int | None
-    """Maximum memory that the values of one received message of a typed service may take."""
+    """Limit of the estimated memory of the values in one received message of a typed service."""
     edition: Literal["0.2", "0.3", "0.4"] | None
     """Set of rules and defaults; a new program should give `0.4`. The variable LIBEVRPC_EDITION sets it for all servers and clients of a program."""
 
