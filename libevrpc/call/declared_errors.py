@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from libevrpc.call.exceptions.keys import BASES_KEY, CODES, NAME_KEY, STATE_KEY
+from libevrpc.call.exceptions.keys import BASES_KEY, CODES, MEMBERS_KEY, NAME_KEY, STATE_KEY
 from libevrpc.errors import (
     Errno,
     RpcError,
@@ -26,6 +26,7 @@ _ALL_DETAILS_BYTES_MAX = 7 * 1024
 """Bases are added only up to this size of the whole error: grpcio's clients accept 8 KiB."""
 _BASES_BYTES_LEAST = 256
 """Room that a long error still has for bases, whose names suffice if their fields are the same."""
+_OPTIONAL_DETAILS = {STATE_KEY: "{}", MEMBERS_KEY: ""}
 
 
 class DeclaredErrors:
@@ -74,13 +75,13 @@ class DeclaredErrors:
 
     def _add_bases(self, error: RpcError, exception: BaseException, bases: list[type]) -> None:
         """Add what a server would send that declares only one of these bases."""
-        own = {STATE_KEY: "{}", **error.details}
+        own = {**_OPTIONAL_DETAILS, **error.details}
         size = len(error.text) + sum(map(len, own.values()))
         room = max(_ALL_DETAILS_BYTES_MAX - size, _BASES_BYTES_LEAST)
         described = {}
         for base in bases:
             try:
-                details = {STATE_KEY: "{}", **self.by_class[base].sent(exception).details}
+                details = {**_OPTIONAL_DETAILS, **self.by_class[base].sent(exception).details}
             except Exception:  # noqa: BLE001 - a subclass may give a field another type
                 return
             name = details.pop(NAME_KEY)

@@ -227,7 +227,11 @@ def _typed(
         except ProtocolError as exc:
             raise RpcError.from_errno(Errno.BAD_RESPONSE, f"reply of {label}: {exc}") from None
 
-    return parse_typed
+    if "pydantic" not in sys.modules:
+        return parse_typed
+    from libevrpc.encoding.typed.codec import reading_members
+
+    return reading_members(parse_typed, hint, content_type)
 
 
 def typed_method(

@@ -112,9 +112,43 @@ class Accounts:
         return line
 
 
+class Celsius(pydantic.BaseModel):
+    degrees: float
+
+
+class Fahrenheit(pydantic.BaseModel):
+    degrees: float
+
+
+class Reading(pydantic.BaseModel, extra="forbid"):
+    values: list[Celsius | Fahrenheit]
+
+
+READING = Reading(values=[Fahrenheit(degrees=90), Celsius(degrees=90)])
+
+
+@dataclass
+class AlarmError(Exception):
+    reading: Reading
+
+
+@libevrpc.service(errors=[AlarmError])
+class Sensor:
+    def read(self) -> Reading:
+        return READING
+
+    async def watch(self) -> AsyncIterator[Reading]:
+        yield READING
+        raise AlarmError(READING)
+
+    @libevrpc.batched(size_max=4)
+    def read_each(self, numbers: list[int]) -> list[Reading]:
+        return [READING] * len(numbers)
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _services(shared_site):
-    for kind in (Echoes, Orders, AsyncOrders, Accounts):
+    for kind in (Echoes, Orders, AsyncOrders, Accounts, Sensor):
         shared_site.server.add_object(kind())
 
 
@@ -189,6 +223,31 @@ def test_a_model_keeps_its_secrets_and_unset_fields_in_streams(site, wire, conte
     assert state_of(seen) == state_of(logins)
     assert [each.fee for each in replies] == [19.99, 0]
     assert {each.password.get_secret_value() for each in replies} == {"**********"}
+
+
+@pytest.mark.parametrize(("wire", "content_type"), WIRES)
+def test_similar_members_of_a_union_keep_their_classes(site, wire, content_type):
+    client = site.client(wire)
+    sensor = client.proxy(Sensor, content_type=content_type)
+    assert sensor.read() == sensor.read_each(1) == READING
+    readings = sensor.watch()
+    assert next(readings) == READING
+    with pytest.raises(AlarmError) as raised:
+        next(readings)
+    assert raised.value.reading == READING
+    plain = '{"values":[{"degrees":90.0},{"degrees":90.0}]}'
+    assert raised.value.__cause__.details["error-fields"].startswith(f'{{"reading":{plain}')
+    assert client.call("Sensor.read", content_type=content_type) == json.loads(plain)
+    assert (
+        client.future("Sensor.read", content_type=content_type, result=Reading).result() == READING
+    )
+
+
+@pytest.mark.parametrize("codec", ["json", "msgpack"])
+def test_tinyrpc_gets_no_names_of_members(site, codec):
+    settings = site._settings | {"wire": "tinyrpc", "codec": codec}  # noqa: SLF001
+    with libevrpc.RpcClient(site.server.address, **settings) as client:
+        assert client.call("Sensor.read_each", 1) == READING.model_dump()
 
 
 @pytest.mark.parametrize("codec", ["gob", "json", "msgpack"])

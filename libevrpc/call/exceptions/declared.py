@@ -18,13 +18,14 @@ from libevrpc.call.exceptions.classes import (
     passes_args,
     set_attributes,
 )
-from libevrpc.call.exceptions.keys import CODES, FIELDS_KEY, NAME_KEY, STATE_KEY
+from libevrpc.call.exceptions.keys import CODES, FIELDS_KEY, MEMBERS_KEY, NAME_KEY, STATE_KEY
 from libevrpc.call.exceptions.stand_in import stand_in
 from libevrpc.call.exceptions.state import ErrorState, FieldValue, is_plain, resolved
 from libevrpc.call.exceptions.wording import Wording, names_in
 from libevrpc.encoding.hints import UnreadableHintError, annotations_of, hint_of
 from libevrpc.encoding.typed.builder import check_hint
 from libevrpc.encoding.typed.codec import JSON, Codec
+from libevrpc.encoding.typed.models.mark import split_note, with_note
 from libevrpc.encoding.typed.places import IMPORT_IT
 from libevrpc.errors import (
     Errno,
@@ -81,8 +82,8 @@ class DeclaredError:
     def sent(self, exception: BaseException) -> RpcError:
         """Return the error that carries an exception."""
         fields = {name: getattr(exception, name) for name in self.hints if hasattr(exception, name)}
-        text = self._encode(fields)
-        arrived = self._decode(text)
+        text, note = self._encode(fields)
+        arrived = self._decode(text, note)
         # JSON gives a field without an annotation another type if it is a date, for example.
         untyped = {
             name: each
@@ -95,10 +96,11 @@ class DeclaredError:
         arrived |= untyped
         wording = Wording(self.kind, exception, fields, arrived, self._unsent_records(exception))
         if (args := wording.scalar_args(bool(self._parameters))) is not None:
-            text = self._encode(fields | {"args": args})
+            text, note = self._encode(fields | {"args": args})
             arrived["args"] = args
-        if len(text) > FIELDS_BYTES_MAX:
-            text = f"the fields of {self.name} have {len(text)} bytes, limit {FIELDS_BYTES_MAX}"
+        size = len(text) + len(note)
+        if size > FIELDS_BYTES_MAX:
+            text = f"the fields of {self.name} have {size} bytes, limit {FIELDS_BYTES_MAX}"
             raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
         state = ErrorState(message=wording.explicit_message(), attributes=untyped)
         # Without `args`, the receiver takes those of the constructor; see `_construct`.
@@ -108,16 +110,21 @@ class DeclaredError:
         with contextlib.suppress(RpcError):  # a caller without a proxy does not make the exception
             self._add_attributes(exception, arrived, state)
         details = {NAME_KEY: json.dumps(self.name)[1:-1], FIELDS_KEY: text}
-        if written := state.write(FIELDS_BYTES_MAX - len(text), wording.message):
+        if note:
+            details[MEMBERS_KEY] = note
+        if written := state.write(FIELDS_BYTES_MAX - size, wording.message):
             details[STATE_KEY] = written
         text = f"{self.name}: {wording.summary}".removesuffix(": ")
         return RpcError(self.code, text, details=details)
 
-    def _encode(self, fields: dict[str, Any]) -> str:
-        return self.codec.encode_checked(fields, JSON).decode()
+    def _encode(self, fields: dict[str, Any]) -> tuple[str, str]:
+        """Return the JSON of fields, and its note, whose whitespace no header could carry."""
+        text, note = split_note(self.codec.encode_checked(fields, JSON))
+        return text.decode(), note.decode()
 
-    def _decode(self, text: str) -> dict[str, Any]:
-        sent = msgspec.structs.asdict(self.codec.decode(text.encode(errors="replace"), JSON))
+    def _decode(self, text: str, note: str) -> dict[str, Any]:
+        message = with_note(text.encode(errors="replace"), note.encode(errors="replace"))
+        sent = msgspec.structs.asdict(self.codec.decode(message, JSON))
         return {name: value for name, value in sent.items() if value is not msgspec.UNSET}
 
     def _unsent_records(self, exception: BaseException) -> list[tuple[Any, Any]]:
@@ -128,7 +135,7 @@ class DeclaredError:
             for name, hint in self.hints.items():
                 if hint in type(value).__mro__[1:] and not hasattr(exception, name):
                     with contextlib.suppress(RpcError):  # it need not be valid, as it is not sent
-                        pairs.append((value, self._decode(self._encode({name: value}))[name]))
+                        pairs.append((value, self._decode(*self._encode({name: value}))[name]))
         return pairs
 
     def _add_attributes(
@@ -154,7 +161,7 @@ class DeclaredError:
         Raises:
             RpcError: 2002, they do not fit.
         """
-        fields = self._decode(details.get(FIELDS_KEY, "{}"))
+        fields = self._decode(details.get(FIELDS_KEY, "{}"), details.get(MEMBERS_KEY, ""))
         state = ErrorState.read(details.get(STATE_KEY, "{}"), {*self._builtin, *self._untyped})
         fields |= {name: each for name, each in state.attributes.items() if name in self._untyped}
         made = self._construct(fields, state)

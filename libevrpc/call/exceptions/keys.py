@@ -9,6 +9,8 @@ FIELDS_KEY = "error-fields"
 """The keys in `RpcError.details`. The fields are a JSON object in ASCII, as gRPC's trailers are."""
 STATE_KEY = "error-state"
 """Has an `ErrorState` where the fields do not suffice. Peers of 0.2.0 neither send nor read it."""
+MEMBERS_KEY = "error-members"
+"""Has the note (libevrpc.encoding.typed.models.mark) that names members of unions in the fields."""
 BASES_KEY = "error-bases"
 """Describes the exception as each of its declared bases, for a client that lacks its class. It is a
 JSON object with the names of the bases, nearest first, and those details in which each differs."""

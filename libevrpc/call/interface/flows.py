@@ -113,7 +113,11 @@ class Flow:
             if len(options) == 1:
                 self._compare_members(member, options[0], where)
             elif options:
-                if not self._are_same(alike, options):
+                # A result names the class of such a member (encoding/typed/models/members.py).
+                is_unknown = self._position == "results" and all(
+                    each.name != member.name for each in options
+                )
+                if is_unknown or not self._are_same(alike, options):
                     self._report(Problem.AMBIGUOUS, where, read=shown(read))
             else:
                 json_type = json_type_of(self._sender, member)

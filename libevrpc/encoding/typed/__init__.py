@@ -49,7 +49,8 @@ The sender's edition changes steps 3 and 4. It travels in the `Writing` that eac
 
 **A result** takes the same way back, with two differences. The server validates it before it is
 encoded, since a handler may return a dict or a row of an ORM. And a model is sent as its own JSON,
-with its secrets masked (models/results.py).
+with its secrets masked (models/results.py). Where that JSON does not show which member of a union a
+value is (similar.py), the reply names its class (models/members.py).
 
 Every step reports a failure as an `UnfitError` (problems.py), to which each container adds its
 part of the path. The codec turns that into the `RpcError` of the call.

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from functools import cached_property, lru_cache
+from collections.abc import Callable
+from functools import cache, cached_property, lru_cache
 from typing import Any
 
 import msgspec
@@ -18,6 +19,7 @@ from libevrpc.encoding.typed.choices import ChoiceForm
 from libevrpc.encoding.typed.contents import objects_in
 from libevrpc.encoding.typed.forms import AnyForm, Form, PydanticForm, forms_in
 from libevrpc.encoding.typed.memory import MemoryLimit
+from libevrpc.encoding.typed.models.mark import marks_as_note, may_name_members, note_as_marks
 from libevrpc.encoding.typed.other_types import Plain, Value, is_array, is_model
 from libevrpc.encoding.typed.places import place_of
 from libevrpc.encoding.typed.plans import PostInitPlan, plan_for
@@ -25,6 +27,7 @@ from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, unfit_for
 from libevrpc.encoding.typed.readers import Reader
 from libevrpc.encoding.typed.record_form import RecordForm
 from libevrpc.encoding.typed.records import KEPT_MAX, record_of
+from libevrpc.encoding.typed.similar import may_hold_similar
 from libevrpc.encoding.typed.untyped import write_untyped
 from libevrpc.encoding.typed.writing import (
     JSON,
@@ -48,6 +51,7 @@ __all__ = [
     "encode",
     "encode_by_name",
     "names_left_out",
+    "reading_members",
     "to_builtins",
 ]
 
@@ -69,6 +73,7 @@ class Codec:
     Attributes:
         plan: the steps that its messages take.
         has_arrays: the hint names a NumPy array.
+        may_name_members: its results may have the marks of models/members.py.
     """
 
     # Each call reads these. Python reads the other attributes of a copied object more slowly.
@@ -96,6 +101,10 @@ class Codec:
         self.has_arrays = any(is_array(kind) for each in forms for kind in each.classes)
         self._may_be_deep = any(map(_may_be_deep, forms))
         by_pydantic = any(isinstance(each, PydanticForm | ChoiceForm) for each in forms)
+        self.may_name_members = self._is_result and by_pydantic and may_hold_similar(place_of(hint))
+        if self.may_name_members:
+            read_json = self._readers[JSON]
+            self._readers[JSON] = lambda reply: read_json(note_as_marks(reply))
         self._set_limit(MemoryLimit(hint, by_pydantic=by_pydantic, is_result=self._is_result))
         self._set_edition(DEFAULT_EDITION)
 
@@ -119,8 +128,8 @@ class Codec:
             JSON: Writing(Purpose.ARGUMENT, True, edition),
         }
         self._result_writings = {
-            MSGPACK: Writing(Purpose.RESULT, False, edition),
-            JSON: Writing(Purpose.RESULT, True, edition),
+            MSGPACK: Writing(Purpose.RESULT, False, edition, names_members=True),
+            JSON: Writing(Purpose.RESULT, True, edition, names_members=True),
             JSON_FOR_HTTP: Writing(Purpose.HTTP_RESULT, True, edition),
         }
 
@@ -235,9 +244,12 @@ class Codec:
         except KeyError:
             raise values.unsupported(content_type, self._errno) from None
         try:
-            return self.plan.write_result(value, how)
+            message = self.plan.write_result(value, how)
         except _INVALID as exc:
             raise self._error(exc) from exc.__cause__
+        if content_type == JSON and self.may_name_members:
+            return marks_as_note(message)
+        return message
 
     def checked(self, value: Value, as_objects: bool = False, for_json: bool = False) -> Value:
         """Validate a result for another encoder. Raises as `decode`.
@@ -248,7 +260,7 @@ class Codec:
         """
         if as_objects:
             return self.decode(self.encode_checked(value, MSGPACK))
-        how = self._result_writings[MSGPACK]._replace(keeps_bytes=for_json)
+        how = self._result_writings[MSGPACK]._replace(keeps_bytes=for_json, names_members=False)
         try:
             return to_plain(self.plan.validated_result(value, how))
         except _INVALID as exc:
@@ -299,6 +311,23 @@ def encode_by_name(request: list[Value], content_type: int, edition: str) -> byt
         if text.startswith("["):
             text = f"arguments{text}"
         raise RpcError.from_errno(error.errno, text) from None
+
+
+def reading_members(
+    parse: Callable[[bytes], Value], hint: Hint, content_type: int
+) -> Callable[[bytes], Value]:
+    """Let a call by name read a reply as a proxy does, if that reply names members of unions."""
+    if not may_hold_similar(place_of(hint)):
+        return parse
+
+    @cache
+    def codec() -> Codec:
+        return Codec(hint, "result", Errno.BAD_RESPONSE)
+
+    def parse_with_members(reply: bytes) -> Value:
+        return codec().decode(reply, content_type) if may_name_members(reply) else parse(reply)
+
+    return parse_with_members
 
 
 def check_by_name(request: Value, edition: str) -> None:

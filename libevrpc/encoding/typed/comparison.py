@@ -70,7 +70,9 @@ class Comparison:
             return self._of_scalars(sent, read, place)
         if id(sent) in self.dumped and _is_true(sent, read):
             return None
-        if record_of(type(sent)) and not isinstance(sent, tuple):
+        # A NamedTuple is compared as a sequence, unless it has become an object of another class.
+        is_exchanged = type(read) is not type(sent) and type(read) in place.records
+        if record_of(type(sent)) and (is_exchanged or not isinstance(sent, tuple)):
             return self._of_objects(sent, read, place)
         if is_secret(sent) and is_secret(read):
             return self.difference(sent.get_secret_value(), read.get_secret_value(), ANYWHERE)

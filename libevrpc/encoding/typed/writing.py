@@ -58,6 +58,7 @@ class Writing(NamedTuple):
         in_instance: the value lies within an object of its annotated class, and so has passed
             through the validators of its annotation already.
         keeps_bytes: a `ChoiceForm` must not write bytes as text, since the outcome becomes JSON.
+        names_members: a result may get the marks of models/members.py.
     """
 
     purpose: Purpose
@@ -65,6 +66,7 @@ class Writing(NamedTuple):
     edition: str = DEFAULT_EDITION
     in_instance: bool = False
     keeps_bytes: bool = False
+    names_members: bool = False
 
     @property
     def is_result(self) -> bool:

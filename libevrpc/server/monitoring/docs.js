@@ -135,7 +135,7 @@ class Outcome {
   fail({code, text, details, origin}, httpStatus) {
     // A declared exception has the keys of `declared_errors`.
     const {"error-type": name, "error-fields": fields, ...others} = details ?? {};
-    for (const onlyForProxies of ["error-state", "error-bases"]) delete others[onlyForProxies];
+    for (const onlyForProxies of ["error-state", "error-bases", "error-members"]) delete others[onlyForProxies];
     this.end(code, "bad", httpStatus);
     this.output.append(make("div", {className: "failure"},
       make("div", {className: "doc"}, shortened(text, RESULT_CHARACTERS_MAX)),

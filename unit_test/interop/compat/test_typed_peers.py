@@ -131,3 +131,35 @@ def test_requests_and_results_in_both_directions(release, unions, ours, tmp_path
     assert released.written.keys() <= ours.written.keys()
     assert len(released.written) > 30
     assert sum(key.startswith("union") for key in released.written) == unions
+
+
+READER = """
+import sys, pydantic
+from libevrpc.encoding.typed.codec import Codec
+
+Celsius, Fahrenheit = (pydantic.create_model(name, degrees=(float, ...)) for name in "CF")
+Reading = pydantic.create_model(
+    "Reading", value=(Celsius | Fahrenheit, ...), __config__={"extra": "forbid"}
+)
+codec = Codec(list[Reading], "", 2002)
+if hasattr(codec, "limited"):  # This makes it estimate the memory, which looks for repeated keys.
+    codec = codec.limited(2_000_000)
+if sys.argv[1:] == ["write"]:
+    for kind in 1, 1001:
+        print(kind, codec.encode_checked([Reading(value=Fahrenheit(degrees=9))] * 300, kind).hex())
+else:
+    for kind, reply in map(str.split, sys.stdin):
+        print(repr(codec.decode(bytes.fromhex(reply), int(kind))[-1].value))
+"""
+
+
+@pytest.mark.parametrize("release", ["93a85fa3", "29d18b33"])
+def test_a_release_reads_a_reply_that_names_members(release, tmp_path):
+    def run(packages, *words, given=""):
+        python, variables = python_with(packages, ROOT)
+        command = [*python, "-c", READER, *words]
+        return subprocess.check_output(command, input=given, text=True, env=os.environ | variables)
+
+    replies = run(ROOT, "write")
+    assert run(ROOT, given=replies).split() == ["F(degrees=9.0)"] * 2
+    assert run(unpacked(release, tmp_path), given=replies).split() == ["C(degrees=9.0)"] * 2

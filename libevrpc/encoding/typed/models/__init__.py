@@ -6,6 +6,7 @@ The exception is mark.py, which needs no Pydantic.
     write an argument   arguments.py, which tries dumping.py and then fields.py; in edition 0.4 both
                         ask defaults.py, and in edition 0.2 own_json.py replaces the second
     read an argument    schemas.py, and unset.py for the fields that were not set
-    write a result      results.py, with validation.py before the dump and subclasses.py after it
-    read a result       schemas.py
+    write a result      results.py, with validation.py before the dump and subclasses.py and
+                        members.py after it
+    read a result       schemas.py, after moved_keys.py; members.py if it has marks
 """

@@ -18,9 +18,11 @@ import pydantic
 from pydantic.json_schema import GenerateJsonSchema
 
 from libevrpc.encoding.hints import Hint
-from libevrpc.encoding.typed.contents import put
 from libevrpc.encoding.typed.models.arguments import write_argument
 from libevrpc.encoding.typed.models.fields import FieldWriter
+from libevrpc.encoding.typed.models.mark import may_name_members
+from libevrpc.encoding.typed.models.members import load_named
+from libevrpc.encoding.typed.models.moved_keys import move_keys
 from libevrpc.encoding.typed.models.results import ResultWriter
 from libevrpc.encoding.typed.models.schemas import (
     Schema,
@@ -31,9 +33,9 @@ from libevrpc.encoding.typed.models.schemas import (
 )
 from libevrpc.encoding.typed.models.unset import MARK, Marks
 from libevrpc.encoding.typed.other_types import Plain, Value, is_secret, load_json_types
-from libevrpc.encoding.typed.places import ANYWHERE, Place, hints_in, place_of, places_in
+from libevrpc.encoding.typed.places import ANYWHERE, hints_in, place_of
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
-from libevrpc.encoding.typed.records import KEPT_MAX, Record
+from libevrpc.encoding.typed.records import KEPT_MAX
 from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, Written
 
 
@@ -91,6 +93,10 @@ class Adapter:
         Pydantic reads JSON, also if the message is msgpack: only there may a strict model take a
         date as text, for example.
         """
+        if how.is_result and self.results.may_name_members and may_name_members(message):
+            named = load_named(message, self.schema, how.is_json)
+            if named is not None:
+                return self.schema.read_with_objects(named)
         if how.is_result and not self.schema.reads_its_keys:
             decoder = msgspec.json if how.is_json else msgspec.msgpack
             return self.read_plain(decoder.decode(message), True)
@@ -131,7 +137,7 @@ class Adapter:
     def read_plain(self, data: Plain, is_result: bool) -> Value:
         """Validate a value that was read without types."""
         if is_result and not self.schema.reads_its_keys:
-            _move_keys(data, self.schema.place)
+            move_keys(data, self.schema.place)
         return self.schema.read(_as_json(data))
 
 
@@ -150,41 +156,6 @@ class _SchemasOfSentFields(QuietSchemas):
         return not (has_default and field.get("serialization_exclude"))
 
 
-def _move_keys(data: Plain, place: Place) -> None:
-    """Move each field from where its model writes it to where the model reads it.
-
-    With an alias for one direction only, the field would otherwise silently take its default.
-    """
-    if not isinstance(data, dict | list):
-        return
-    objects = []
-    for record in place.records_for_data(data if isinstance(data, dict) else {}):
-        if record.is_root_model:
-            [(_, root)] = places_in(record)
-            _move_keys(data, root)
-        elif not record.is_array:
-            objects.append(record)
-    if isinstance(data, list):
-        for index, item in enumerate(data):
-            _move_keys(item, place.item(index))
-    elif objects:
-        _move_fields(data, min(objects, key=lambda each: len(data.keys() ^ each.written_keys)))
-    else:
-        for key, entry in data.items():
-            _move_keys(entry, place.entry(key))
-
-
-def _move_fields(data: dict[Plain, Plain], record: Record) -> None:
-    # All are taken out first, since one field may be read where another is written.
-    taken = []
-    for field, place in places_in(record):
-        if field.key in data:
-            taken.append((field, place, data.pop(field.key)))
-    for field, place, part in taken:
-        _move_keys(part, place)
-        put(data, field.read_path, part)
-
-
 def _as_json(data: Plain) -> str:
     try:
         return to_json(data)
@@ -193,7 +164,7 @@ def _as_json(data: Plain) -> str:
 
 
 def adapter_of(hint: Hint) -> Adapter:
-    """Return the adapter of a hint. Only those of classes are kept, as by `schema_of`."""
+    """Return the adapter of a hint. Only those of classes are kept: `A | B` equals `B | A`."""
     if isinstance(hint, type):
         return _kept_adapter(hint)
     return Adapter(hint)

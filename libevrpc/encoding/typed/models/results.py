@@ -5,18 +5,21 @@
    fault, the value is first validated as an argument would be.
 3. subclasses.py corrects the dump where an object is of a subclass.
 4. A member of an ambiguous union is read back, since a proxy might make another member of it.
+   Outside of all models, that fails the call. Within them, members.py names the right member.
 """
 
 from __future__ import annotations
 
 from libevrpc.encoding.typed.comparison import Comparison
 from libevrpc.encoding.typed.models.instances import Subclasses, has_faults, load_fields
+from libevrpc.encoding.typed.models.members import with_names
 from libevrpc.encoding.typed.models.schemas import Schema, WrongTypeError, failed_field
 from libevrpc.encoding.typed.models.subclasses import narrow, needs_narrowing, outermost_in
 from libevrpc.encoding.typed.models.validation import validated_as_json, validator_of
 from libevrpc.encoding.typed.other_types import Plain, Value
 from libevrpc.encoding.typed.places import records_in
 from libevrpc.encoding.typed.records import Record
+from libevrpc.encoding.typed.similar import may_hold_similar
 from libevrpc.encoding.typed.writing import Purpose, Writing, Written, to_bytes
 
 _OF_MEMBERS = Comparison(validated=False, in_models=False)
@@ -33,6 +36,7 @@ class ResultWriter:
         # Validators such as that of `Base64Bytes` expect input, not what a dataclass holds.
         has_validators = any(each.startswith("function-") for each in schema.node_types)
         self._has_only_validators = has_validators and not records
+        self.may_name_members = may_hold_similar(schema.place)
 
     def write(self, given: Value, how: Writing) -> Plain:
         """Validate a result, and return it in JSON's types."""
@@ -54,6 +58,8 @@ class ResultWriter:
             narrow(value, plain, schema.place, outermost_in([given, value]), how.edition)
         if how.purpose is Purpose.RESULT and schema.is_ambiguous and schema.reads_its_keys:
             self._check_members(given, plain)
+        if how.names_members and self.may_name_members:
+            return with_names(value, plain, schema)
         return plain
 
     def _may_be_too_wide(self, subclass: type, declared: Record, how: Writing) -> bool:

@@ -1,0 +1,418 @@
+"""A member of a union arrives as the class that was sent, or the call fails."""
+
+import enum
+import json
+import random
+from collections import deque
+from dataclasses import dataclass, make_dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from uuid import UUID
+
+import msgpack
+import pydantic
+import pytest
+from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr, create_model
+from typing_extensions import TypedDict
+
+from libevrpc import RpcError
+from libevrpc.encoding.hints import union_of
+from libevrpc.encoding.protobufs import JSON_FOR_HTTP
+from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec
+from libevrpc.encoding.typed.models.schemas import RELEASE
+from libevrpc.encoding.typed.places import place_of
+from libevrpc.encoding.typed.similar import may_hold_similar
+from unit_test.support.codecs import BOTH, failing, one, passed, returned, shown
+
+T = TypeVar("T")
+
+
+class Celsius(BaseModel, frozen=True):
+    degrees: float
+
+
+class Fahrenheit(BaseModel, frozen=True):
+    degrees: float
+
+
+Temperature = Celsius | Fahrenheit
+HOT = Fahrenheit(degrees=90)
+COLD = Celsius(degrees=-3)
+
+
+class Reading(BaseModel):
+    value: Temperature
+
+
+def classes_in(value):
+    """Return a value in a form whose `==` also compares the class of each part."""
+    if isinstance(value, BaseModel) or hasattr(value, "__dataclass_fields__"):
+        return type(value), classes_in(vars(value))
+    if isinstance(value, dict):
+        return dict, {(type(key), key): classes_in(each) for key, each in value.items()}
+    if isinstance(value, set | frozenset):
+        return type(value), sorted(repr(classes_in(each)) for each in value)
+    if isinstance(value, list | tuple | deque):
+        return type(value), list(map(classes_in, value))
+    return type(value), value
+
+
+def encoded(hint, value, kind):
+    return Codec(hint, "it", 2002).encode_checked(value, kind)
+
+
+# -- members within models --------------------------------------------------------------------
+
+
+class AnyError(BaseModel):
+    code: int
+    message: str
+
+
+class NotFound(BaseModel):
+    code: Literal[-32001] = -32001
+    message: str = "not found"
+
+
+class Started(BaseModel):
+    version: Literal[1] = 1
+
+
+class Stopped(BaseModel):
+    version: Literal[1] = 1
+
+
+class Empty(BaseModel):
+    pass
+
+
+class Nothing(BaseModel):
+    pass
+
+
+class Kelvin(Celsius):
+    pass
+
+
+class Color(enum.StrEnum):
+    RED = "red"
+
+
+class Pair(NamedTuple):
+    left: int
+    right: int
+
+
+class Span(NamedTuple):
+    start: int
+    end: int
+
+
+class Degrees(TypedDict):
+    degrees: float
+
+
+@dataclass
+class Box(Generic[T]):
+    item: T
+
+
+class Login(BaseModel):
+    password: SecretStr
+    lock: Any = Field(None, exclude=True)
+
+
+class Logout(BaseModel):
+    password: SecretStr
+
+
+class Aliased(BaseModel):
+    low: float = Field(0, serialization_alias="degrees")
+
+
+class Hidden(BaseModel):
+    unit: Literal["C"] = Field("C", exclude=True)
+
+
+class AlsoHidden(BaseModel):
+    unit: Literal["F"] = Field("F", exclude=True)
+
+
+Namesake = create_model("Celsius", __module__="other", degrees=(float, ...))
+MEMBERS = [
+    (Temperature, HOT),
+    (AnyError | NotFound, NotFound()),
+    (Started | Stopped, Stopped()),
+    (Empty | Nothing, Nothing()),
+    (Hidden | AlsoHidden, AlsoHidden()),
+    (Celsius | Kelvin, Kelvin(degrees=3)),
+    (Celsius | Namesake, Namesake(degrees=3)),
+    (Celsius | Aliased, Aliased(low=3)),
+    (Celsius | dict[str, float], {"degrees": 3.0}),
+    (Celsius | Degrees, {"degrees": 3.0}),
+    (dict[str, Any] | Celsius, COLD),
+    (Annotated[Temperature, Field(union_mode="left_to_right")], HOT),
+    (list[Celsius] | list[Fahrenheit], [HOT, HOT]),
+    (Box[Celsius] | Box[Fahrenheit], Box(HOT)),
+    (list[int] | tuple[int, ...], (1, 2)),
+    (list[Celsius] | frozenset[Celsius], frozenset({COLD})),
+    (frozenset[Temperature], frozenset({HOT, Celsius(degrees=90), COLD})),
+    (dict[int, Temperature], {1: HOT, 2: COLD}),
+    (dict[int | str, Temperature], {1: HOT, "2": COLD}),
+    (Pair | Span, Span(1, 2)),
+    (str | date, date(2030, 1, 31)),
+    (date | datetime, datetime(2030, 1, 31)),
+    (str | Path, Path("a")),
+    (str | UUID, UUID(int=7)),
+    (str | bytes, b"a"),
+    (Decimal | str, "007"),
+    (Color | str, Color.RED),
+    (Color | str, "red"),
+    (RootModel[Temperature], RootModel[Temperature](HOT)),
+    (tuple[Temperature, Fahrenheit | Celsius], (HOT, COLD)),
+]
+
+
+@BOTH
+@pytest.mark.parametrize(("hint", "member"), MEMBERS, ids=[str(n) for n in range(len(MEMBERS))])
+def test_a_member_in_a_result_model_keeps_its_class(hint, member, kind):
+    model = one(hint)
+    value = model(x=member)
+    assert classes_in(value.x) == classes_in(member)
+    assert classes_in(returned(model, value, kind)) == classes_in(value)
+    assert shown(model, value, kind) == shown(model, value, JSON_FOR_HTTP)
+
+
+@BOTH
+@pytest.mark.parametrize("extra", ["forbid", "allow"])
+def test_a_strict_model_reads_the_rest_of_its_fields_as_json(extra, kind):
+    config = ConfigDict(strict=True, extra=extra)
+    fields = {"value": HOT, "at": datetime(2030, 1, 1, tzinfo=UTC), "pair": (1, Decimal(2))}
+    hints = {"value": Temperature, "at": datetime, "pair": tuple[int, Decimal]}
+    model = create_model("Strict", __config__=config, **{k: (v, ...) for k, v in hints.items()})
+    assert returned(model, model(**fields), kind) == model(**fields)
+
+
+@BOTH
+def test_validators_see_the_right_class_and_run_once(kind):
+    runs = []
+
+    class Counted(Fahrenheit):
+        @pydantic.model_validator(mode="after")
+        def count(self):
+            runs.append(self)
+            return self
+
+    class Checked(BaseModel):
+        value: Celsius | Counted
+
+        @pydantic.model_validator(mode="after")
+        def refuse_boiling(self):
+            assert not (type(self.value) is Celsius and self.value.degrees > 60)
+            return self
+
+    value = Checked(value=Counted(degrees=90))
+    reply = encoded(Checked, value, kind)
+    runs.clear()
+    assert Codec(Checked, "it", 2002).decode(reply, kind) == value
+    assert len(runs) == 1 or RELEASE < (2, 14)  # Earlier ones validate an instance again.
+
+
+@BOTH
+def test_a_member_keeps_its_masks_and_exclusions(kind):
+    model = one(Logout | Login)
+    value = model(x=Login(password="hunter2", lock=object()))
+    assert b"hunter2" not in encoded(model, value, kind)
+    assert returned(model, value, kind).x == Login(password="*" * 10)
+
+
+@BOTH
+def test_a_dict_that_stands_for_the_model_keeps_the_members_in_it(kind):
+    assert returned(list[Reading], iter([{"value": HOT}]), kind) == [Reading(value=HOT)]
+
+
+@BOTH
+def test_a_long_reply_passes_the_estimate_of_its_memory(kind):
+    value = [Reading(value=HOT)] * 300
+    codec = Codec(list[Reading], "it", 2002).limited(2_000_000)
+    assert codec.decode(bytearray(codec.encode_checked(value, kind)), kind) == value
+
+
+# -- what other callers get -------------------------------------------------------------------
+
+
+def test_json_stays_the_same_but_for_whitespace():
+    reply = encoded(Reading, Reading(value=HOT), JSON)
+    assert reply.rstrip() == b'{"value":{"degrees":90.0}}'
+    assert encoded(Reading, Reading(value=HOT), JSON_FOR_HTTP) == reply.rstrip()
+
+
+@BOTH
+def test_a_reply_that_is_read_rightly_has_no_marks(kind):
+    plain = {"value": {"degrees": -3.0}}
+    wanted = json.dumps(plain, separators=(",", ":")).encode() if kind == JSON else None
+    assert encoded(Reading, Reading(value=COLD), kind) == (wanted or msgpack.packb(plain))
+
+
+def test_another_encoder_gets_no_marks():
+    assert Codec(Reading, "it", 2002).checked(Reading(value=HOT)) == {"value": {"degrees": 90}}
+
+
+@BOTH
+def test_the_data_of_a_program_is_never_taken_for_a_mark(kind):
+    model = one(tuple[Temperature, dict[str, Any]])
+    data = {'{"a': {"**unset": ["**members", "Fahrenheit"]}, "degrees": "**members\t\r\t\n"}
+    for member in HOT, COLD:
+        assert returned(model, model(x=(member, data)), kind).x == (member, data)
+
+
+@pytest.mark.parametrize(
+    ("hint", "is_similar"),
+    [
+        (str | int | float | bool | None, False),
+        (str | list[str] | Celsius, False),
+        (Literal["auto"] | str, False),
+        (Celsius | AnyError, False),
+        (one(Literal["a"]) | one(Literal["b"]), False),
+        (one(Literal["a"]) | one(Literal["a", "b"]), True),
+        (one(list[one(Temperature)]), True),
+    ],
+)
+def test_only_similar_members_cost_a_second_reading(hint, is_similar):
+    assert may_hold_similar(place_of(hint)) is is_similar
+
+
+# -- where the class cannot arrive ------------------------------------------------------------
+
+
+class Reversed(BaseModel):
+    values: list[Temperature]
+
+    @pydantic.field_serializer("values", mode="wrap")
+    def newest_first(self, values, dump):
+        return dump(values[::-1])
+
+
+@BOTH
+def test_only_a_proxy_fails_if_the_marks_would_not_help(kind):
+    value = Reversed(values=[HOT, COLD])
+    with failing("it.values[0]: a Fahrenheit would arrive as a Celsius, because both are sent"):
+        returned(Reversed, value, kind)
+    assert shown(Reversed, value, kind) == {"values": [{"degrees": -3}, {"degrees": 90}]}
+
+
+@BOTH
+def test_the_server_fails_a_reply_that_has_no_place_for_a_mark(kind):
+    model = RootModel[list[str | date]]
+    with failing("it[0]: a date would arrive as a str"):
+        encoded(model, model([date(2030, 1, 31)]), kind)
+    assert returned(list[Color | str], [Color.RED], kind) == ["red"]  # which is equal
+
+
+@BOTH
+def test_a_proxy_that_lacks_the_class_fails(kind):
+    older = create_model("Reading", value=(Celsius | Kelvin, ...))
+    with failing("it: the server has sent the class Fahrenheit, which no union here has"):
+        Codec(older, "it", 2002).decode(encoded(Reading, Reading(value=HOT), kind), kind)
+
+
+def test_a_damaged_note_or_mark_fails_only_the_call():
+    rng = random.Random(1)
+    model = one(dict[int | str, list[Temperature | date]])
+    codec = Codec(model, "it", 2002)
+    failures = 0
+    for kind, alphabet in (JSON, b" \t\n\r"), (MSGPACK, b'01[]",@!\x91'):
+        reply = codec.encode_checked(model(x={1: [HOT, date(2030, 1, 31)]}), kind)
+        for _ in range(150):
+            damaged = bytearray(reply)
+            damaged[rng.randrange(len(reply))] = rng.choice(alphabet)
+            try:
+                codec.decode(bytes(damaged), kind)
+            except RpcError:
+                failures += 1
+    assert failures > 100
+
+
+# -- drawn places -----------------------------------------------------------------------------
+
+
+def draw_union(rng):
+    """Return a union of classes with the same fields, and a function that draws a member."""
+    kinds = {}
+    for name in "ABC"[: rng.randint(2, 3)]:
+        fields = {"size": int} | ({"unit": Literal["m"]} if rng.random() < 0.3 else {})
+        kinds[draw_class(rng, name, fields)] = fields
+
+    def make():
+        kind = rng.choice(list(kinds))
+        values = {"size": rng.randint(1, 9), "unit": "m"}
+        return kind(**{name: values[name] for name in kinds[kind]})
+
+    return union_of(kinds), make
+
+
+def draw_class(rng, name, fields):
+    style = rng.choice(["model", "model", "dataclass", "pydantic dataclass", "tuple"])
+    name += str(rng.getrandbits(32))
+    if style == "model":
+        config = ConfigDict(extra=rng.choice(["ignore", "forbid", "allow"]))
+        return create_model(name, __config__=config, **{k: (v, ...) for k, v in fields.items()})
+    if style == "tuple":
+        return NamedTuple(name, list(fields.items()))
+    kind = make_dataclass(name, list(fields.items()))
+    return kind if style == "dataclass" else pydantic.dataclasses.dataclass(kind)
+
+
+def draw_place(rng, hint, make):
+    """Put a type into a container or a class; return the result as `draw_union` does."""
+    where = rng.choice(["list", "dict", "tuple", "optional", "root", "class", "class", "union"])
+    if where == "list":
+        return list[hint], lambda: [make(), make()]
+    if where == "dict":
+        return dict[str, hint], lambda: {"a": make(), "b": make()}
+    if where == "tuple":
+        return tuple[int, hint], lambda: (1, make())
+    if where == "optional":
+        return hint | None, make
+    if where == "root":
+        root = RootModel[hint]
+        return root, lambda: root(make())
+    kind = draw_class(rng, "Outer", {"inner": hint})
+    if where == "class":
+        return kind, lambda: kind(inner=make())
+    twin = draw_class(rng, "Twin", {"inner": hint})
+    return kind | twin, lambda: rng.choice([kind, twin])(inner=make())
+
+
+def check_drawn(seed):
+    rng = random.Random(seed)
+    hint, make = draw_union(rng)
+    for _ in range(rng.randint(0, 3)):
+        hint, make = draw_place(rng, hint, make)
+    kind = rng.choice([MSGPACK, JSON])
+    edition = rng.choice(["0.3", "0.4"])
+    value = make()
+    for send in lambda *given: passed(*given, edition), returned:
+        try:
+            arrived = send(hint, value, kind)
+        except RpcError as error:
+            assert "would arrive as" in error.text, seed  # noqa: PT017
+        else:
+            assert classes_in(arrived) == classes_in(value), seed
+    model = one(hint)  # Within a result's model, it never needs to fail.
+    value = model(x=value)
+    assert classes_in(returned(model, value, kind)) == classes_in(value), seed
+
+
+def test_a_drawn_member_arrives_as_its_class_or_fails_the_call():
+    for seed in range(10):
+        check_drawn(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.untraced
+def test_many_drawn_members():
+    for seed in range(10, 300):
+        check_drawn(seed)
