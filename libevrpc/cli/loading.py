@@ -84,6 +84,8 @@ def _make_importable(file: Path, edition: str) -> str:
     sys.path.insert(0, str(base))
     name = ".".join(parts).removesuffix(".__init__")
     if may_be_script:
+        if root == file.parent:  # A neighbour with the name of this folder must not replace it.
+            importlib.import_module(parts[0])
         sys.path.append(str(file.parent))  # last, so that no neighbour hides an installed module
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _Alias(file, name))
     return name

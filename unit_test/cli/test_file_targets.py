@@ -52,6 +52,10 @@ def test_a_folder_that_cannot_be_imported_is_no_package(load, folder):
     assert load(f"{UNUSED}from tariffs import BOLT as VALUE", folder) == 7
 
 
+def test_a_file_may_have_the_name_of_its_folder(load):
+    assert load(f"{UNUSED}from tariffs import BOLT as VALUE", "parcels") == 7
+
+
 def test_a_file_with_the_name_of_its_own_folder_is_served_from_there(load, tmp_path):
     sys.path.insert(0, str(tmp_path / "parcels"))
     assert load(f"{UNUSED}from tariffs import BOLT as VALUE", "parcels") == 7
