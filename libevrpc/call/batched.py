@@ -117,7 +117,7 @@ def batched(
     Args:
         size_max: the most items in a batch, up to 65,536.
         wait_s: how long a call waits for further ones, up to 60 s. With 0, a batch has the calls
-            that arrived while the previous one ran. An own call on an idle server never waits.
+            that arrived while the previous one ran. On an idle server, own calls barely wait.
         key: a function of an item. Only items with equal keys share a batch.
         idempotent: it is safe to run the handler twice for an item. If it raises for several items,
             each of them then runs again alone, so that a bad one fails no other call.

@@ -63,7 +63,7 @@ class CallScope:
         thread: the only thread whose calls inherit anything; 0: any. See `confined_to_thread`.
         awaited: the `CallOptions` of the calls that the handler may be waiting for, the oldest
             first, each with its latest `ClientCall`, or with its start while it has no server.
-        last_batch: stands for the batch that ran the handler's latest own call of a batched method.
+        last_batch_s: when the batch with the handler's latest own call of a batched method began.
     """
 
     __slots__ = ("__dict__", "call")
@@ -71,7 +71,7 @@ class CallScope:
     call: Any
     thread = 0
     awaited: dict[Any, Any] | None = None
-    last_batch: object = None
+    last_batch_s: float | None = None
     _cancelled: tuple[RpcError, bool] | None = None
 
     def inherited(self) -> tuple[float | None, Mapping[str, str]]:

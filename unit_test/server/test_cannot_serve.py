@@ -185,7 +185,7 @@ def test_the_probe_port_fails_both_probes(rpc_serve):
     call(served.address, "hang", 0.3)
     try:
         wait_until(lambda: get(probes, "/health/live")[0] == 503)
-        assert get(probes, "/health/ready") == (503, "the only worker is stuck (stuck_s = 0.1)")
+        assert get(probes, "/health/ready") == (503, "all 1 workers are stuck (stuck_s = 0.1)")
     finally:
         free.set()
 

@@ -134,7 +134,7 @@ def test_all_workers_may_wait_for_batches(world, kind, workers, wait_s):
 
 def test_the_only_worker_adds_the_calls_of_clients_to_its_own(world, kind):
     service = model(kind, size_max=2, wait_s=50)
-    with serve_busy(world, service, workers=1) as served, world.takes(0.01 + RUN_S):
+    with testing.serve(service, workers=1) as served, world.takes(0.01 + RUN_S):
         results(send(world, served, "Model.own", [1]) + send(world, served, "Model.run", [2]))
     assert service.batches == [[1, 2]]
 
@@ -189,9 +189,25 @@ class Loops:
 
 
 @pytest.mark.parametrize("method", ["own", "awaiting", "batch"])
-def test_a_loop_on_an_idle_server_never_waits(world, kind, method):
-    with testing.serve(Loops(model(kind, wait_s=50))) as served, world.takes(3 * RUN_S):
+def test_a_loop_on_an_idle_server_barely_waits(world, kind, method):
+    loops = Loops(model(kind, wait_s=50))
+    with testing.serve(loops) as served, world.takes(3 * RUN_S, within_s=0.03):
         assert results(send(world, served, f"Loops.{method}", [[1, 2, 3]])) == [[2, 4, 6]]
+
+
+def test_a_slow_handler_does_not_slow_down_a_loop(world, kind):
+    service = model(kind, wait_s=50)
+
+    class Slow:
+        def own(self, items):
+            return [(service.own(each), pause(40)) for each in items]
+
+    with testing.serve(service, Loops(service), Slow()) as served:
+        slow = send(world, served, "Slow.own", [[7, 8]], timeout_s=200)
+        with world.takes(4 * RUN_S + RUN_S, within_s=0.05):  # It waits once, as long as a batch.
+            results(send(world, served, "Loops.own", [[1, 2, 3, 4]]))
+        results(slow)
+    assert service.batches == [[7, 1], [2], [3], [4], [8]]
 
 
 @pytest.mark.parametrize("method", ["own", "awaiting"])
@@ -219,7 +235,7 @@ def test_concurrent_loops_share_every_batch_and_do_not_wait_for_more(world, kind
 
 def test_the_tasks_of_one_handler_share_a_batch_on_an_idle_server(world):
     service = model("async", wait_s=50)
-    with testing.serve(Loops(service)) as served, world.takes(RUN_S):
+    with testing.serve(Loops(service)) as served, world.takes(RUN_S, within_s=0.03):
         results(send(world, served, "Loops.gathering", [[1, 2, 3]]))
     assert service.batches == [[1, 2, 3]]
 
@@ -233,7 +249,7 @@ def test_a_first_own_call_does_not_shorten_the_wait_of_a_clients_call(world, kin
 
 def test_an_item_that_fails_an_idempotent_handler_fails_no_other_own_call(world, kind):
     service = model(kind, size_max=2, wait_s=50, idempotent=True)
-    with serve_busy(world, service) as served:
+    with testing.serve(service) as served:
         good, bad = send(world, served, "Model.own", [1, None])
         assert (good.result(), "NoneType" in bad.exception().text) == (2, True)
     assert service.batches == [[1, None], [1], [None]]
@@ -362,7 +378,7 @@ def test_an_item_that_cannot_be_grouped_fails_its_own_call(world):
             raise ValueError("ambiguous")
 
     keys = {1: 0, 2: Key()}
-    with serve_busy(world, model("plain", key=keys.get, wait_s=0.5)) as served:
+    with testing.serve(model("plain", key=keys.get, wait_s=0.5)) as served:
         good, bad = send(world, served, "Model.own", [1, 2])
         assert (good.result(), bad.exception().code) == (2, StatusCode.INTERNAL)
 
@@ -385,8 +401,7 @@ class Front:
 @pytest.mark.parametrize("is_served", [True, False])
 def test_each_object_has_its_own_batches_whether_or_not_it_is_served(world, kind, is_served):
     even, odd = models = [model(kind, size_max=2, wait_s=50) for _ in range(2)]
-    services = Front(*models), *models[:is_served]
-    with serve_busy(world, *services) as served, world.takes(0.03 + RUN_S):
+    with testing.serve(Front(*models), *models[:is_served]) as served, world.takes(0.03 + RUN_S):
         assert results(send(world, served, "Front.awaiting", range(4))) == [0, 2, 4, 6]
     assert (even.batches, odd.batches) == ([[0, 2]], [[1, 3]])
 
@@ -445,15 +460,14 @@ pairs = batched(size_max=2, wait_s=50)
 )
 def test_any_kind_of_method_joins(world, method):
     service = type("Model", (), {"run": method, "own": lambda self, item: self.run(item)})()
-    with serve_busy(world, service) as served:
+    with testing.serve(service) as served:
         futures = send(world, served, "Model.own", [1]) + send(world, served, "Model.run", [2])
         assert results(futures) == [2, 2]
 
 
 def test_a_function_of_a_module_joins_behind_a_decorator(world):
     function = logged(pairs(sizes))
-    service = type("Model", (), {"own": lambda self, item: function(item)})()
-    with serve_busy(world, service) as served:
+    with testing.serve(type("Model", (), {"own": lambda self, item: function(item)})()) as served:
         assert results(send(world, served, "Model.own", [1, 2])) == [2, 2]
 
 

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Hashable, Iterable, Sequence
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
+from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -50,6 +51,8 @@ _STOP_CHECK_S = 0.1
 """How often a batch that waits for further calls looks whether the server stops."""
 _END_CHECK_S = 0.001
 """How soon own calls look whether the calls that they wait for have ended. Later pauses double."""
+_BURST_S = 0.02
+"""How long a handler's first own call waits on an idle server, since calls often come in bursts."""
 _FAILED = "batch failed outside of its handler"
 
 
@@ -213,8 +216,8 @@ class Batcher:
                 key, group = full[0]
             elif not (own := self._own_items()):
                 return min(left_s, _STOP_CHECK_S)
-            elif self._expects_more(own):
-                return min(left_s, _STOP_CHECK_S, max(waited_s, _END_CHECK_S))
+            elif (more_s := self._wait_end_s(own) - monotonic_s()) > 0.0:
+                return min(left_s, more_s, _STOP_CHECK_S, max(waited_s, _END_CHECK_S))
             else:
                 key, group = own[0].key, self._groups[own[0].key]
         batch: list[Item] = []
@@ -227,27 +230,30 @@ class Batcher:
             self._remove(item)
         if group:
             self._groups[key] = self._groups.pop(key)
-        this_batch = object()
+        now_s = monotonic_s()
         for item in batch:
             if item.scope is not None:
-                item.scope.last_batch = this_batch
+                item.scope.last_batch_s = now_s
         return batch
 
     def _own_items(self) -> list[Item]:
         return [item for group in self._groups.values() for item in group if item.call is None]
 
-    def _expects_more(self, own: list[Item]) -> bool:
-        """Return True if own calls are to wait for a served call that may yet add an item.
+    def _wait_end_s(self, own: list[Item]) -> float:
+        """Return until when own calls wait for handlers that may yet add an item, within `wait_s`.
 
-        A handler's first own call waits for any other call. Later ones wait only for the handlers
-        of its last batch, or an open stream would cost a loop `wait_s` for each of its items.
+        A handler's first own call waits for any other call. A later one waits only for the handlers
+        of its last batch, and only as long as it has itself taken since that batch began. Otherwise
+        an open stream or a slow handler would delay each item of a loop.
         """
         present = {item.scope for item in own}
         absent = {call.scope for call in self.unfinished()} - present
-        if all(each is not None and each.last_batch is None for each in present):
-            return bool(absent)
-        batches = {each.last_batch for each in present if each is not None} - {None}
-        return any(each.last_batch in batches for each in absent)
+        arrived_s = own[0].arrived_s
+        if all(each is not None and each.last_batch_s is None for each in present):
+            return inf if absent else arrived_s + _BURST_S
+        batches = {each.last_batch_s for each in present if each is not None}
+        shared = [s for each in absent if (s := each.last_batch_s) is not None and s in batches]
+        return arrived_s + max(arrived_s - max(shared), _END_CHECK_S) if shared else 0.0
 
     async def _results(self, batch: list[Item]) -> list[Any]:
         """Return the result or the exception of each item. A plain handler never suspends this."""

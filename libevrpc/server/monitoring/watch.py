@@ -258,8 +258,7 @@ class StuckWatch:
             and not (call.entry.is_async or runs_inline(call.entry, call.request))
         }
         if len(workers) >= self._settings.workers:
-            stuck = f"all {len(workers)} workers are" if len(workers) > 1 else "the only worker is"
-            return f"{stuck} stuck (stuck_s = {stuck_s:g})"
+            return f"all {len(workers)} workers are stuck (stuck_s = {stuck_s:g})"
         return ""
 
 
