@@ -1,9 +1,11 @@
 """A member of a union arrives as the class that was sent, or the call fails."""
 
 import enum
+import ipaddress
 import json
 import random
 from collections import deque
+from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -15,7 +17,7 @@ import msgpack
 import pydantic
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr, create_model
-from typing_extensions import TypedDict
+from typing_extensions import TypeAliasType, TypedDict
 
 from libevrpc import RpcError
 from libevrpc.encoding.hints import union_of
@@ -140,6 +142,15 @@ class AlsoHidden(BaseModel):
     unit: Literal["F"] = Field("F", exclude=True)
 
 
+class Sparse(BaseModel):
+    degrees: float
+    remark: str | None = None
+
+    @pydantic.model_serializer(mode="wrap")
+    def without_none(self, dump):
+        return {key: each for key, each in dump(self).items() if each is not None}
+
+
 Namesake = create_model("Celsius", __module__="other", degrees=(float, ...))
 MEMBERS = [
     (Temperature, HOT),
@@ -164,6 +175,11 @@ MEMBERS = [
     (Pair | Span, Span(1, 2)),
     (str | date, date(2030, 1, 31)),
     (date | datetime, datetime(2030, 1, 31)),
+    (str | pydantic.AwareDatetime, datetime(2030, 1, 31, tzinfo=UTC)),
+    (list[str] | list[pydantic.PastDate], [date(2020, 1, 31)]),
+    (Sequence[int] | Set[int], frozenset({1})),
+    (str | pydantic.IPvAnyAddress, ipaddress.ip_address("127.0.0.1")),
+    (Celsius | Sparse, Sparse(degrees=3)),
     (str | Path, Path("a")),
     (str | UUID, UUID(int=7)),
     (str | bytes, b"a"),
@@ -231,6 +247,7 @@ def test_a_member_keeps_its_masks_and_exclusions(kind):
 @BOTH
 def test_a_dict_that_stands_for_the_model_keeps_the_members_in_it(kind):
     assert returned(list[Reading], iter([{"value": HOT}]), kind) == [Reading(value=HOT)]
+    assert returned(Sparse, {"degrees": 3}, kind) == Sparse(degrees=3)
 
 
 @BOTH
@@ -238,6 +255,47 @@ def test_a_long_reply_passes_the_estimate_of_its_memory(kind):
     value = [Reading(value=HOT)] * 300
     codec = Codec(list[Reading], "it", 2002).limited(2_000_000)
     assert codec.decode(bytearray(codec.encode_checked(value, kind)), kind) == value
+
+
+@BOTH
+def test_sets_secrets_and_changing_fields_beside_a_member_fail_no_call(kind):
+    class Account(BaseModel):
+        value: Temperature
+        color: str | Color
+        tags: set[str]
+        days: set[str | int | date]
+        key: SecretStr
+        stamp: Annotated[int, pydantic.AfterValidator(lambda count: count + 1)] = 0
+
+    rng = random.Random(5)
+    for _ in range(40):
+        tags = {str(rng.random()) for _ in range(4)}
+        days = {*tags, rng.randrange(99)}
+        value = Account(value=HOT, color=Color.RED, tags=tags, days=days, key="k", stamp=1)
+        arrived = returned(Account, value, kind)
+        assert (arrived.value, type(arrived.color), arrived.days) == (HOT, Color, days)
+
+
+@BOTH
+def test_a_default_that_lacks_its_type_arrives_validated(kind):
+    class Lax(BaseModel):
+        price: float | Decimal = 0
+        name: str | Path = "a"
+        value: Temperature = {"degrees": 1}
+        size: int | pydantic.ByteSize = pydantic.ByteSize(9)
+
+    assert returned(Lax, Lax(), kind) == Lax(value=Celsius(degrees=1))
+
+
+@BOTH
+@pytest.mark.parametrize("due", [{}, {"due": (str, "")}, {"due": (Any, None)}])
+def test_a_client_skips_the_names_for_unions_that_it_does_not_have(due, kind):
+    newer = create_model(
+        "Order", id=(str | UUID, ...), due=(str | date, ...), at=(Temperature, HOT)
+    )
+    older = create_model("Order", id=(str | UUID, ...), **due)
+    reply = encoded(newer, newer(id=UUID(int=1), due=date(2030, 1, 31)), kind)
+    assert Codec(older, "it", 2002).decode(reply, kind) == older(id=UUID(int=1), due="2030-01-31")
 
 
 # -- what other callers get -------------------------------------------------------------------
@@ -298,15 +356,37 @@ class Reversed(BaseModel):
 @BOTH
 def test_only_a_proxy_fails_if_the_marks_would_not_help(kind):
     value = Reversed(values=[HOT, COLD])
-    with failing("it.values[0]: a Fahrenheit would arrive as a Celsius, because both are sent"):
+    with failing("it.values: a Fahrenheit would arrive as a Celsius, because both are sent"):
         returned(Reversed, value, kind)
     assert shown(Reversed, value, kind) == {"values": [{"degrees": -3}, {"degrees": 90}]}
+
+
+class Sensors(BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Temperature]
+
+
+Tree = TypeAliasType("Tree", Celsius | Fahrenheit | list["Tree"])
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("hint", "member"),
+    [
+        (Sensors, {"roof": HOT}),
+        (Tree, [[HOT]]),
+        (Iterable[Temperature], [HOT]),
+    ],
+)
+def test_a_member_that_cannot_be_named_fails_the_call(hint, member, kind):
+    model = one(hint)
+    with pytest.raises(RpcError, match="arrive as"):
+        returned(model, model(x=member), kind)
 
 
 @BOTH
 def test_the_server_fails_a_reply_that_has_no_place_for_a_mark(kind):
     model = RootModel[list[str | date]]
-    with failing("it[0]: a date would arrive as a str"):
+    with failing("it: a date would arrive as a str"):
         encoded(model, model([date(2030, 1, 31)]), kind)
     assert returned(list[Color | str], [Color.RED], kind) == ["red"]  # which is equal
 
@@ -314,7 +394,7 @@ def test_the_server_fails_a_reply_that_has_no_place_for_a_mark(kind):
 @BOTH
 def test_a_proxy_that_lacks_the_class_fails(kind):
     older = create_model("Reading", value=(Celsius | Kelvin, ...))
-    with failing("it: the server has sent the class Fahrenheit, which no union here has"):
+    with failing("it.value: the server has sent the class Fahrenheit, which this union lacks"):
         Codec(older, "it", 2002).decode(encoded(Reading, Reading(value=HOT), kind), kind)
 
 

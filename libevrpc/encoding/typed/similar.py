@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Set
 from functools import lru_cache
 from itertools import chain, combinations
 from types import NoneType
+from typing import ForwardRef
 
-from libevrpc.encoding.hints import Hint, origin_of
-from libevrpc.encoding.typed.contents import COLLECTIONS, held
+from libevrpc.encoding.hints import Hint, hint_or, origin_of
+from libevrpc.encoding.typed.contents import COLLECTIONS, held, objects_in
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, Value
-from libevrpc.encoding.typed.places import Place, hints_in, is_container, place_of
+from libevrpc.encoding.typed.places import Place, hints_in, is_container, place_of, records_in
+from libevrpc.encoding.typed.problems import UnfitError
 from libevrpc.encoding.typed.records import (
     KEPT_MAX,
     Record,
@@ -21,67 +24,101 @@ from libevrpc.encoding.typed.records import (
     records_among,
 )
 
+Classes = dict[str, list[type | None]]
+"""The classes of the values of each union, by its path without indexes and keys."""
+_EXTRA = "__pydantic_extra__"
 
-def classes_in(value: Value, place: Place) -> list[type | None]:
-    """Return the class of each member of such a union in a value, in an order that never varies.
+
+def classes_in(value: Value, place: Place) -> Classes:
+    """Return the classes of the members of such unions in a value; equal values give equal lists.
 
     It takes all values of a place at a time, which leaves most of the work to loops in C.
+
+    Raises:
+        UnfitError: an iterator may have such members, and cannot be read a second time.
     """
-    found: list[type | None] = []
-    left = [([value], place, False)]
-    for values, place, are_keys in left:
-        kinds: dict[Hint, None] = dict.fromkeys(map(type, values))
-        if (are_keys or has_similar(place)) and kinds.keys() - {NoneType}:
-            members = {kind: member_for(kind, place) for kind in kinds}
-            found += map(members.get, map(type, values))
-        for kind in kinds if may_hold_similar(place) else ():
-            if kind in SCALARS:
-                continue
+    found: Classes = defaultdict(list)
+    left = [([value], place, "", False)]
+    for values, place, path, is_in_set in left:
+        if any(isinstance(each, str | ForwardRef) for each in place.members):
+            # An alias names itself in quotes here, so only Pydantic knows what it may hold.
+            found[path] += filter(record_of, map(type, objects_in(values)))
+        elif has_similar(place):
+            found[path] += _classes_at(values, place, is_in_set)
+        kinds: set[Hint] = set(map(type, values))
+        for kind in sorted(kinds - SCALARS, key=id) if may_hold_similar(place) else ():
             alike = values if len(kinds) == 1 else [each for each in values if type(each) is kind]
             if issubclass(kind, COLLECTIONS):
-                left.append((list(chain.from_iterable(alike)), place.items, False))
+                is_set = is_in_set or issubclass(kind, Set)
+                left.append((list(chain.from_iterable(alike)), place.items, path, is_set))
             elif issubclass(kind, Mapping):
                 entries = chain.from_iterable(each.values() for each in alike)
-                left.append((list(entries), place.entries, False))
+                left.append((list(entries), place.entries, path, is_in_set))
                 if place.keys.has_alternatives:
-                    left.append((list(chain.from_iterable(alike)), place.keys, True))
-            else:
-                for name, _, inner in leading_fields(kind, place):
-                    left.append(([held(each, name, None) for each in alike], inner, False))
+                    found[path] += _classes_at(list(chain(*alike)), place.keys, is_in_set)
+            elif issubclass(kind, Iterator) and may_hold_similar(place.items):
+                raise UnfitError("its items may arrive as other classes; annotate a list", path)
+            for name, steps, inner in leading_fields(kind, place):
+                parts = [held(each, name, None) for each in alike]
+                left.append((parts, inner, ".".join([path, *steps]), is_in_set))
     return found
+
+
+def _classes_at(values: list[Value], place: Place, is_in_set: bool) -> list[type | None]:
+    kinds: set[Hint] = set(map(type, values))
+    members = {kind: member_for(kind, place) for kind in kinds}
+    classes = list(map(members.get, map(type, values)))
+    return sorted(classes, key=id) if is_in_set else classes
 
 
 @lru_cache(maxsize=KEPT_MAX)
 def member_for(kind: type, place: Place) -> type | None:
-    """Return the class that a union has for the objects of a class; None if it has none."""
+    """Return the class as which the objects of a class are to arrive in a union; None: as any."""
     record = place.record_for(kind)
     nearest = [record.kind] if record else [k for k in kind.__mro__[:-1] if k in place.classes]
-    # A dict may be a TypedDict, and a list a Sequence.
-    return next(iter(nearest), kind if kind in (dict, list) else None)
+    if kind is NoneType or nearest:
+        return None if kind is NoneType else nearest[0]
+    # An annotation such as a TypedDict, `Sequence` or `AwareDatetime` is no class of its values.
+    if issubclass(kind, Mapping):
+        takes_dicts = place.keys.members or any(each.is_dict for each in place.records.values())
+        return dict if takes_dicts else None
+    if kind in (list, tuple):
+        return list if place.items.members else None
+    return None if place.is_open or kind in JSON_SCALARS else kind
 
 
 @lru_cache(maxsize=KEPT_MAX)
 def leading_fields(kind: type, place: Place) -> list[tuple[str, tuple[str, ...], Place]]:
     """Return the name, the steps and the place of each sent field that may hold similar members."""
     record = place.record_for(kind)
-    if record is None:
+    if record is None or record.is_array:
         return []
     # A generic class may be a member several times, as in `Box[Cat] | Box[Dog]`.
     variants = [each for each in records_among(place.members) if each.kind is record.kind]
-    found: list[tuple[str, tuple[str, ...], Place]] = []
+    found: list[tuple[str, tuple[str, ...], Place]] = [(_EXTRA, (), place_of(_extra_hint(record)))]
     for name, field in record.fields.items():
-        inner = place_of(*(each.fields[name].hint for each in variants))
-        if not field.is_excluded and may_hold_similar(inner):
+        if not field.is_excluded:
+            inner = place_of(*(each.fields[name].hint for each in variants))
             found.append((name, () if record.is_root_model else (field.key,), inner))
-    return found
+    return [each for each in found if may_hold_similar(each[2])]
+
+
+def _extra_hint(record: Record) -> Hint:
+    """Return the annotation of a model's extra fields, which are not among its `fields`."""
+    return hint_or(record.kind, _EXTRA, None) if record.config.get("extra") == "allow" else None
 
 
 @lru_cache(maxsize=KEPT_MAX)
 def may_hold_similar(place: Place) -> bool:
     """Return True if a union at a place, or at any depth below it, has similar members."""
     # The keys of a dict all become texts, so any two types of them are similar.
-    inner = map(place_of, hints_in(*place.hints))
+    inner = map(place_of, _hints_within(place))
     return has_similar(place) or any(has_similar(p) or p.keys.has_alternatives for p in inner)
+
+
+def _hints_within(place: Place) -> Iterator[Hint]:
+    yield from hints_in(*place.hints)
+    yield from hints_in(*map(_extra_hint, records_in(*place.hints)))
 
 
 @lru_cache(maxsize=KEPT_MAX)

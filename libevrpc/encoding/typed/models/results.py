@@ -44,6 +44,7 @@ class ResultWriter:
         value = given
         if not (how.in_instance and self._has_only_validators):
             value = self.validated(given)
+        sent = value
         subclasses: Subclasses = set()
         try:
             if has_faults(value, schema.place, subclasses=subclasses):
@@ -52,14 +53,15 @@ class ResultWriter:
             plain = self._dumped(value, how, strictly=not schema.is_read_once)
             is_too_wide = any(self._may_be_too_wide(*each, how) for each in subclasses)
         except WrongTypeError:
-            plain = self._dumped(validated_as_json(value, schema), how, strictly=False)
+            sent = validated_as_json(value, schema)
+            plain = self._dumped(sent, how, strictly=False)
             is_too_wide = True
         if is_too_wide:
             narrow(value, plain, schema.place, outermost_in([given, value]), how.edition)
         if how.purpose is Purpose.RESULT and schema.is_ambiguous and schema.reads_its_keys:
             self._check_members(given, plain)
         if how.names_members and self.may_name_members:
-            return with_names(value, plain, schema)
+            return with_names(sent, plain, schema)
         return plain
 
     def _may_be_too_wide(self, subclass: type, declared: Record, how: Writing) -> bool:

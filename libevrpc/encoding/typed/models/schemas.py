@@ -244,7 +244,8 @@ def _is_plain(node: Node) -> bool:
 def _class_validated_by(node: Node) -> type | None:
     """Return the class of which a node is the outermost `model_validator`; else None."""
     inner = node
-    while inner.get("type") in ("function-after", "function-wrap"):
+    # A serializer's node has the type "function-wrap" too, but need not have a schema.
+    while inner.get("type") in ("function-after", "function-wrap") and "schema" in inner:
         inner = inner["schema"]
     if inner is node or "ref" not in node or inner["type"] not in ("model", "dataclass"):
         return None
