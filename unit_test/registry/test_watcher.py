@@ -84,7 +84,7 @@ def test_an_address_with_two_transports_counts_once(
     assert lists.get(timeout=WAIT_S) == listed(B)
     registry.change(A, B, again)
     assert lists.get(timeout=WAIT_S) == listed(A, B)
-    require_log(caplog, ("WARNING", "fake://r", "1 addresses of x.Y", "such as b:1 with tcp"))
+    require_log(caplog, ("WARNING", "fake://r", "1 address of x.Y", "such as b:1 with tcp"))
 
 
 def test_a_thousand_changes_cause_few_lists(
