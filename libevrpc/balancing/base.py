@@ -303,8 +303,9 @@ class Balancer:
         lowest = self.__listed_limits[0]
         highest = self.__listed_limits[-1]
         allowed = f"{lowest}" if lowest == highest else f"{lowest}..{highest}"
-        servers = f"all {len(states)} servers" if len(states) > 1 else "all servers"
-        return f"{servers} have as many calls of this client as they allow ({allowed})"
+        return (
+            f"all {len(states)} servers have as many calls of this client as they allow ({allowed})"
+        )
 
     def _started_(self, endpoint: Endpoint, now_s: float) -> None:
         """Count a call as in flight on `endpoint`."""
