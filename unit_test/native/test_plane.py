@@ -220,6 +220,8 @@ reply_fields = attrgetter(*Reply.__slots__)
 
 def encoded(value):
     """Return a message of the meta as bytes: the small classes of `meta.py` compare by identity."""
+    if hasattr(value, "SerializePartialToString"):  # A damaged message may lack a required field.
+        return value.SerializePartialToString()
     return value.SerializeToString() if hasattr(value, "SerializeToString") else value
 
 
