@@ -71,7 +71,7 @@ from center.serving.served_snapshot import ServedSnapshot
 from center.serving.service import WAIT_MAX_S, CenterService, status_message
 from center.store import Store
 from libevrpc import Deferred, RpcServer
-from libevrpc.clock import boottime_s
+from libevrpc.clock import boottime_s, unix_us
 from libevrpc.config.center_settings import CenterSettings
 from libevrpc.config.derived import tls_mode
 from libevrpc.config.loading import INTERNAL
@@ -344,6 +344,7 @@ class Runner:
             AssignmentKind(self._settings.assignment),
             weights=WeightPolicy(slow_start_s=self._settings.slow_start_s),
             usage_of=self._figures.usage_of,
+            unix_us=unix_us,
         )
         self._planner = weakref.ref(planner)  # its memory is freed when the leadership ends
         return planner

@@ -36,6 +36,7 @@ from libevrpc.client.future import Completion, Request, Response, cancel_error
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import new_call, run_async
 from libevrpc.client.proxy import (
+    Keyed,
     Parameters,
     Proxy,
     ProxyArguments,
@@ -292,21 +293,26 @@ class Stub(stubs.Stub):
 
 
 def _async_function(
-    method: MethodContract, options: Callable[[], CallOptions], reraise: Reraise
+    method: MethodContract,
+    options: Callable[[], CallOptions],
+    keyed: Keyed | None,
+    reraise: Reraise,
 ) -> Callable[..., Any]:
     """Return a coroutine function that calls a method, or one that returns an async iterator."""
 
     def begin(positional: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Exchange, Any]:
         request, items = method.opening(positional, keywords)
+        made = options() if keyed is None else keyed(request.keywords)
         if method.stream_name:
-            return Exchange(options(), None, items), _chained(request, items)
-        return Exchange(options(), request), None
+            return Exchange(made, None, items), _chained(request, items)
+        return Exchange(made, request), None
 
     async def call(*positional: Any, **keywords: Any) -> Any:
         try:
             if method.stream_name:
                 return await _exchange(*begin(positional, keywords))
-            return await _call(options(), ((), method.by_name(positional, keywords)))
+            named = method.by_name(positional, keywords)
+            return await _call(options() if keyed is None else keyed(named), ((), named))
         except RpcError as error:
             reraise(error)
             raise

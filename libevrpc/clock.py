@@ -26,3 +26,8 @@ def boottime_s() -> float:
 def unix_s() -> int:
     """Return the wall clock in whole seconds: only for records and certificates. Any thread."""
     return time.time_ns() // 1_000_000_000
+
+
+def unix_us() -> int:
+    """Return the wall clock in microseconds: only for the fences of keys. Any thread."""
+    return time.time_ns() // 1000

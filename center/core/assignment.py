@@ -130,6 +130,7 @@ def assign(
     policy: AssignmentPolicy = USUAL_POLICY,
     kind: AssignmentKind = AssignmentKind.SLOTS,
     loans: Mapping[str, Loan] | None = None,
+    slots: int = 0,
 ) -> Assigned:
     """Compute the next table; equal arguments give equal tables on every center.
 
@@ -141,6 +142,7 @@ def assign(
         policy: see `AssignmentPolicy`.
         kind: see the top of this module.
         loans: by the address of the lender, the oldest first.
+        slots: the size of the table, at least that of `previous`; 0: see `slots_for`.
 
     Returns:
         A table over the addresses in their order; empty without any.
@@ -151,7 +153,7 @@ def assign(
     shares = [weights[address] for address in addresses]
     if not any(shares):
         shares = [1.0] * len(shares)
-    slots = slots_for(len(addresses), len(previous.owners) // 2 if previous else 0)
+    slots = slots or slots_for(len(addresses), len(previous.owners) // 2 if previous else 0)
     if kind is AssignmentKind.RING:
         ring = slot_ring(addresses, shares, RING_POINTS)
         return Assigned(addresses, _packed([ring.first(slot) for slot in range(slots)]), not loans)

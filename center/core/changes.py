@@ -9,6 +9,7 @@ from enum import IntEnum
 from center.core.layered import LayeredMap
 from center.core.map_state import MapState
 from center.core.record import Stamp
+from libevrpc.balancing.tags import without_ownership
 
 VERSIONS_KEPT = 4096
 """A map that is this many versions old is not compared any more. A leader makes at most 50 maps a
@@ -25,7 +26,7 @@ class _Level(IntEnum):
     FIGURES = 0
     """Loads, ages, or the other services of a server."""
     WEIGHTS = 1
-    """Weights or slots."""
+    """Weights, slots or grants."""
     SERVERS = 2
     """The servers, their states or their tags."""
 
@@ -129,8 +130,11 @@ def _differences(old: MapState, new: MapState) -> Iterator[tuple[str, _Level]]:
         was, row = old.rows.get(address), new.rows.get(address)
         if was is None or row is None or was == row:
             continue  # a server that comes or goes has changed its tables
-        if (was.state, was.tags) != (row.state, row.tags):
+        if was.state is not row.state:
             level = _Level.SERVERS
+        elif was.tags != row.tags:
+            is_hand_over = without_ownership(was.tags) == without_ownership(row.tags)
+            level = _Level.WEIGHTS if is_hand_over else _Level.SERVERS
         else:
             level = _Level.FIGURES if was.weight == row.weight else _Level.WEIGHTS
         for service in row.services:

@@ -1,4 +1,4 @@
-"""Remember the slots of drained, failing and slow servers, so that they get the same ones back.
+"""Remember the slots of departed, drained, failing and slow servers, to give the same ones back.
 
 Loans live in the leader's memory. After an election, a server that returns gets the slots that
 rank it first on the hash ring, which are many of its former ones but not all.
@@ -13,9 +13,9 @@ from center.core.assignment import Assigned, Loan
 
 __all__ = ["Loans", "updated_loans", "without_repaid"]
 
-ABSENT_MAX = 64
-"""Most loans of a table whose servers have left the map; the oldest is dropped first. A drained
-server often restarts before it resumes."""
+ABSENT_MAX, ABSENT_PER_MEMBER = 64, 4
+"""Most loans of a table whose servers have left it, in all and for each server that it has. The
+oldest is dropped first. Servers that are deployed at new addresses never return."""
 
 Loans = Mapping[str, Loan]
 """The loans of one table by the address of the lender, the oldest first."""
@@ -37,16 +37,19 @@ def updated_loans(
         reduced: those of them that are drained, or whose weight the leader has lowered.
         starting: those of them that are in their slow start.
     """
-    dropped = [address for address in loans if address not in members][:-ABSENT_MAX]
+    absent_max = min(ABSENT_MAX, ABSENT_PER_MEMBER * (len(members) or 1))
+    dropped = [address for address in loans if address not in members][:-absent_max]
     updated = {}
     for address, loan in loans.items():
         if address not in dropped:
             due = address in members and address not in reduced and address not in starting
             updated[address] = replace(loan, due=due)
-    if lenders := [address for address in reduced if address not in loans]:
+    departed = [address for address in table.addresses if address not in members]
+    if lenders := [address for address in (*reduced, *departed) if address not in loans]:
         owned = table.slots_by_owner()
         for address in lenders:
-            updated[address] = Loan(tuple(owned.get(address, ())), len(table.owners) // 2)
+            if address in members or owned[address]:
+                updated[address] = Loan(tuple(owned.get(address, ())), len(table.owners) // 2)
     return updated
 
 

@@ -8,12 +8,15 @@ from itertools import islice
 
 from center.core.assignment import USUAL_POLICY, AssignmentKind, AssignmentPolicy
 from center.core.events import PlanRequest
-from center.core.map_patch import MapPatch
+from center.core.keyed_tables import KeyedTables
+from center.core.map_patch import MapPatch, Table
 from center.core.map_state import MapState
 from center.core.members import LOAD_BAND, WEIGHT_MIN
 from center.core.tables import TablePlanner
 from center.core.weights import USUAL_WEIGHTS, ServerWeight, WeightPolicy, Weights
+from libevrpc.balancing.tags import has_ownership, without_ownership
 from libevrpc.cluster.clustermap import ServerEntry, ServerState
+from libevrpc.cluster.ownership import Grant, grants_in
 from libevrpc.cluster.usage import Usage
 
 __all__ = ["STEP_WORK", "SlotPlanner"]
@@ -36,6 +39,7 @@ class SlotPlanner:
 
     Args:
         usage_of: returns the newest report of the server at an address, or None.
+        unix_us: returns the wall clock in microseconds, for the fences of keys.
     """
 
     def __init__(
@@ -44,9 +48,11 @@ class SlotPlanner:
         policy: AssignmentPolicy = USUAL_POLICY,
         weights: WeightPolicy = USUAL_WEIGHTS,
         usage_of: Callable[[str], Usage | None] = lambda address: None,
+        unix_us: Callable[[], int] = int,
     ) -> None:
         self._weights = Weights(weights, usage_of)
-        self._tables = TablePlanner(self._weights, kind, policy)
+        self._keyed = KeyedTables(self._weights, unix_us)
+        self._tables = TablePlanner(self._weights, kind, policy, self._keyed.claims)
         self._round: Iterator[float] | None = None
         self._in_turn: set[str] = set()  # the services that the round has chosen for this step
         self._due: set[str] = set()  # the services planned since the last published map
@@ -75,11 +81,11 @@ class SlotPlanner:
         if self._is_first:
             self._is_first = False
             self._tables.unsettled.update(previous.tables)
-        self._weights.update(previous, request)
+        self._weights.update(previous, self._keyed.take_claims(previous, request))
         if request.weigh:
             self._step()
         self._weights.approximate_shares()
-        patch = self._patch(previous, request.weigh)
+        patch = self._patch(previous, request)
         if patch.is_empty:
             self._patched = None
         return patch
@@ -95,13 +101,16 @@ class SlotPlanner:
                 return
         self._round = None
 
-    def _patch(self, previous: MapState, weighs: bool) -> MapPatch:
+    def _patch(self, previous: MapState, request: PlanRequest) -> MapPatch:
         """Compare the touched servers with their rows, and plan the tables that follow from it."""
-        rows, removed = [], []
+        rows: dict[str, ServerEntry] = {}
+        removed = []
         touched: dict[str, list[str]] = {}
         regrouped: set[str] = set()  # their servers differ, or the states of those
         for address, entry in self._weights.touched.items():
             old = previous.rows.get(address)
+            if entry and old and has_ownership(old.tags):
+                entry = self._with_grants(entry, grants_in(old.tags))  # noqa: PLW2901
             new = entry and _row_of(entry, self._weights.known.get(address), old)
             before = set(old.services if old else ())
             after = set(new.services if new else ())
@@ -112,7 +121,7 @@ class SlotPlanner:
             if new is None:
                 removed.append(address)
             else:
-                rows.append(new)
+                rows[address] = new
             if old and new and old.state is new.state:
                 regrouped |= before ^ after
             else:
@@ -120,14 +129,40 @@ class SlotPlanner:
         reweighted = self._weights.take_reweighted()
         self._tables.unsettled |= reweighted
         due = regrouped.union(service for service in touched if service not in previous.tables)
-        if weighs:
+        if request.weigh:
             due |= (self._in_turn | reweighted) - self._had_turn
             self._had_turn.update(*(table.services for table in previous.tables_of(due)))
             self._in_turn.clear()
+        if self._keyed.claims:
+            due |= self._keyed.claims.keys() & touched.keys()
         self._due |= due
         tables, edits = self._tables.plan(previous, touched, self._due)
-        head = replace(previous.head, servers=tuple(rows))
+        self._keyed.forget_unclaimed(touched)
+        for service in sorted(self._due.intersection(self._keyed.claims)):
+            tables += self._plan_keyed(previous, service, rows, request.is_restored)
+        head = replace(previous.head, servers=tuple(rows.values()))
         return MapPatch(head, tuple(removed), tuple(tables), tuple(edits))
+
+    def _plan_keyed(
+        self, previous: MapState, service: str, rows: dict[str, ServerEntry], is_restored: bool
+    ) -> list[Table]:
+        """Add the changed grants of a service to `rows`; return its table if that has changed."""
+        table, grants, is_settled = self._keyed.plan(previous, service, is_restored)
+        if is_settled:
+            self._tables.unsettled.discard(service)
+        else:
+            self._tables.unsettled.add(service)
+        for address, grant in grants.items():
+            row = rows.get(address) or previous.rows[address]
+            if grant.tag(service) not in row.tags:
+                rows[address] = self._with_grants(row, grants_in(row.tags) | {service: grant})
+        return [] if table == previous.tables.get(service) else [table]
+
+    def _with_grants(self, row: ServerEntry, grants: Mapping[str, Grant]) -> ServerEntry:
+        """Return a row with those of the grants whose services its server still claims."""
+        claimed = (name for name in grants if row.address in self._keyed.claims.get(name, ()))
+        tags = [grants[name].tag(name) for name in sorted(claimed)]
+        return replace(row, tags=(*without_ownership(row.tags), *tags))
 
 
 def _round(

@@ -47,11 +47,21 @@ class _Large:
 class TablePlanner:
     """Plans small tables whole (`assignment.py`), and large ones by their changes (`seats.py`).
 
+    Args:
+        keyed: the services that are left to `KeyedTables`, at any moment.
+
     Attributes:
         unsettled: the services whose slots may not match their weights yet.
     """
 
-    def __init__(self, weights: Weights, kind: AssignmentKind, policy: AssignmentPolicy) -> None:
+    def __init__(
+        self,
+        weights: Weights,
+        kind: AssignmentKind,
+        policy: AssignmentPolicy,
+        keyed: Collection[str] = (),
+    ) -> None:
+        self._keyed = keyed
         self.unsettled: set[str] = set()
         self._weights = weights
         self._kind = kind
@@ -84,6 +94,8 @@ class TablePlanner:
         new = {service for service in due if service not in previous.tables}
         small = set(filter(self._weights.servers_of, new))
         self.unsettled -= new - small  # a full map has refused their servers
+        for service in filter(self._keyed.__contains__, due):
+            self._loans.pop(service, None)
         edits = []
         for old in previous.tables_of(sorted({*touched, *due})):
             large = [service for service in old.services if self._stays_large(service, old)]
@@ -96,7 +108,8 @@ class TablePlanner:
 
     def _stays_large(self, service: str, old: Table) -> bool:
         members = min(len(old.members), len(self._weights.servers_of(service)))
-        return members > MEMBERS_OF_USUAL_SLOTS and self._kind is AssignmentKind.SLOTS
+        is_seated = self._kind is AssignmentKind.SLOTS and service not in self._keyed
+        return members > MEMBERS_OF_USUAL_SLOTS and is_seated
 
     def _edits(
         self,
@@ -176,7 +189,8 @@ class TablePlanner:
                     if table.members == members:
                         names.update(table.services)
             by_table: dict[str, list[str]] = {}
-            for service in sorted(names, key=lambda name: (name not in previous.tables, name)):
+            plain = (name for name in names if name not in self._keyed)
+            for service in sorted(plain, key=lambda name: (name not in previous.tables, name)):
                 old = previous.tables.get(service)
                 key = next(iter(by_table), "") if old is None else old.services[0]
                 by_table.setdefault(key, []).append(service)

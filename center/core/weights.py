@@ -156,6 +156,10 @@ class Weights:
         """Return whether a server is in its slow start."""
         return self.now_s - known.since_s < self._policy.slow_start_s
 
+    def configured_now(self, known: ServerWeight) -> float:
+        """Return the configured weight of a server, reduced only by its slow start."""
+        return ramped_weight(known.rating.configured, self.now_s - known.since_s, self._policy)
+
     def is_newcomer(self, known: ServerWeight) -> bool:
         """Return whether a server counts as starting together with one that registers now."""
         return self.now_s - known.joined_s < self._policy.together_s

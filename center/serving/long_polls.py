@@ -71,7 +71,10 @@ def pull_response(
 
 @dataclass(slots=True, eq=False)  # a frozen one takes longer to make
 class LongPoll:
-    """A client that holds the map of `stamp`, and waits for a change until `until_s`."""
+    """A client that holds the map of `stamp`, and waits for a change until `until_s`.
+
+    One that `is_owner` is a server with keys. Calls wait for it, so every change is urgent.
+    """
 
     deferred: Deferred
     service: str
@@ -79,6 +82,7 @@ class LongPoll:
     until_s: float
     peer: str = ""
     revision: int = 0
+    is_owner: bool = False
 
 
 _Polls = dict[LongPoll, None]
@@ -182,6 +186,7 @@ class WaitingClients:
                     urgent += alike
                 else:
                     self._in_turn.update(dict.fromkeys(alike))
+                    urgent += [each for each in alike if each.is_owner]
             if len(self._in_turn) <= TURN_CLIENTS:  # so few need not wait for a turn
                 urgent += [e for e in self._in_turn if snapshot.has_changed(e.service, e.stamp)]
             self._ahead = {each: None for each in self._ahead if snapshot.is_behind(each.stamp)}

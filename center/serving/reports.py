@@ -16,7 +16,9 @@ from center.monitoring.figures import Figures
 from center.serving.access import Access, services_of
 from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import RpcError, ServerController, StatusCode
+from libevrpc.balancing.tags import without_ownership
 from libevrpc.cluster.clustermap import ServerEntry, ServerState
+from libevrpc.cluster.ownership import claims_in, grants_in
 from libevrpc.gen.center_pb2 import GoodbyeRequest, ReportRequest, ReportResponse
 from libevrpc.observe.failures import get_logger
 
@@ -89,7 +91,7 @@ class _Registration:
         state = ServerState.DRAINING if report.draining else ServerState.UP
         return (
             row.state is state
-            and row.tags == report.tags
+            and (row.tags == report.tags or _has_grants_for(row, report))
             and (row.services == report.services or set(row.services) == set(report.services))
         )
 
@@ -235,6 +237,14 @@ class Reports:
     def _submit(self, event: Event) -> None:
         if not self._node.submit(event):
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many servers report at once")
+
+
+def _has_grants_for(row: ServerEntry, report: Report) -> bool:
+    """Return whether the tags differ only in that the leader has answered the report's claims."""
+    claims, grants = claims_in(report.tags).items(), grants_in(row.tags).items()
+    claimed = {name: (each.session, each.wanted) for name, each in claims}
+    granted = {name: (each.session, each.wanted) for name, each in grants}
+    return claimed == granted and without_ownership(row.tags) == without_ownership(report.tags)
 
 
 def _state_of(snapshot: ServedSnapshot) -> MapState:

@@ -184,6 +184,7 @@ class CenterService:
         poll = LongPoll(
             controller.defer(), request.service, held, until_s, controller.peer, request.revision
         )
+        poll.is_owner = request.is_owner
         controller.on_cancel(lambda: self._polls.remove(poll))
         self._polls.add(poll)
         return None

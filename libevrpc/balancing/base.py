@@ -22,12 +22,12 @@ from libevrpc.aliases import also_named
 from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.breaker import NEVER_S, BreakerPolicy
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.balancing.keys import EvenOrder, SlotOrder
+from libevrpc.balancing.keys import EvenOrder, OwnedKey, SlotOrder
 from libevrpc.balancing.outliers import FAILED, PAUSE_MAX_S, Outliers
 from libevrpc.balancing.pool import Exclusions, Pool, Providers
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.balancing.state import ERROR_WEIGHT, STALE_S, EndpointState
-from libevrpc.errors import StatusCode, UsageError
+from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.net.addresses import Endpoint
 
 MEAN_WEIGHT = 1 / 64
@@ -216,6 +216,8 @@ class Balancer:
         Returns:
             None if there is no endpoint that is neither excluded nor at its limit.
         """
+        if type(key) is OwnedKey:
+            return self.__pick_owner(key, excluded)
         ready: Sequence[EndpointState] = self._ready
         tried: Collection[EndpointState] = ()  # the states of all excluded endpoints
         failed = excluded  # the endpoints on which a try has failed; empty on a first try
@@ -597,10 +599,7 @@ class Balancer:
         may_probe = self._probe_by_calls_ and now_s >= self._probe_due_s
         if tier is None and not may_probe:
             return None
-        slots = self._slots
-        if slots is None and not self.__even_keys:
-            slots = SlotTable(self._set.endpoints)
-            self._slots = slots
+        slots = self._slots or self.__own_slots()
         if slots is not None:  # most calls go to the owner, and need no order
             state = self._states[slots.owner(slots.slot_of(key)).address]
             is_full = self.__full_count and state.full
@@ -616,6 +615,28 @@ class Balancer:
             if may_probe and state._breaker_.probe_due_s <= now_s:
                 return self._probe(state, now_s)
         return None
+
+    def __pick_owner(self, key: bytes, excluded: Collection[Endpoint]) -> Endpoint | None:
+        """Return the first endpoint in the key's order that is not excluded, unless it is full."""
+        if not self._states:
+            return None
+        slots = self._slots or self.__own_slots()
+        if slots is not None and not (excluded or self.__full_count):
+            return slots.owner(slots.slot_of(key))
+        tried = self.__states_of(excluded)
+        for address in self.__order_of(None).addresses(key):
+            if (state := self._states[address]) not in tried:
+                if state.full:
+                    text = f"the key's server {address} has as many calls of this client as it"
+                    raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"{text} allows ({state.limit})")
+                return state.endpoint
+        return None
+
+    def __own_slots(self) -> SlotTable[Endpoint] | None:
+        """Make the table for endpoints that no center has assigned slots, unless keys need none."""
+        if not self.__even_keys:
+            self._slots = SlotTable(self._set.endpoints)
+        return self._slots
 
     def __order_of(self, tier: int | None) -> SlotOrder | EvenOrder:
         """Return the order of the usable endpoints of a tier, or of all endpoints for None."""

@@ -25,6 +25,15 @@ _LOWEST_SCORE = 0
 """The first field of a search in `EvenOrder`. Each call makes many searches, so they are tuples."""
 
 
+class OwnedKey(bytes):
+    """A declared key that may not spill. Only a failed connection leads its call to a substitute.
+
+    With centers, that substitute forwards the call to the owner.
+    """
+
+    __slots__ = ()
+
+
 class _Marks:
     """Holds a byte for each point of a ring, which is 1 if the point's member is marked."""
 

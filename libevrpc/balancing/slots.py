@@ -19,6 +19,9 @@ from zlib import crc32
 
 SLOTS_MAX = 1 << 16
 """Largest slot table; a slot takes two bytes of every cluster map."""
+KEY_SLOTS = 4096
+"""Slots of a service with a declared key. Holds name slots, so their number never changes."""
+
 MEMBERS_MAX = 1 << 14
 """Most members of one table; an owner is an unsigned 16-bit index."""
 POINTS_PER_MEMBER = 16

@@ -17,6 +17,11 @@ FIXED_WEIGHT = "evrpc-fixed-weight"
 NOT_READY = "evrpc-not-ready="
 """Precedes the name of each service that the server withholds until it is ready."""
 
+CLAIM, GRANT = "evrpc-claim=", "evrpc-grant="
+"""Precede a server's claim for a service with a declared key, and the leader's answer to it; see
+`libevrpc/cluster/ownership.py`."""
+
+_RESERVED = (LIMIT, SHARE, FIXED_WEIGHT, NOT_READY, CLAIM, GRANT)
 _PERCENT = re.compile(r"[0-9]{1,3}(\.[0-9]{1,9})?")
 
 
@@ -41,4 +46,14 @@ def withheld_services(tags: Iterable[str]) -> list[str]:
 
 def own_tags(tags: Iterable[str]) -> tuple[str, ...]:
     """Return the tags that are not reserved."""
-    return tuple(tag for tag in tags if not tag.startswith((LIMIT, SHARE, FIXED_WEIGHT, NOT_READY)))
+    return tuple(tag for tag in tags if not tag.startswith(_RESERVED))
+
+
+def has_ownership(tags: tuple[str, ...]) -> bool:
+    """Return whether there is a claim or a grant among the tags."""
+    return bool(tags) and any(tag.startswith((CLAIM, GRANT)) for tag in tags)
+
+
+def without_ownership(tags: Iterable[str]) -> tuple[str, ...]:
+    """Return the tags that are neither claims nor grants."""
+    return tuple(tag for tag in tags if not tag.startswith((CLAIM, GRANT)))

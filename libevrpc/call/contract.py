@@ -323,6 +323,7 @@ class Contract:
 
     Attributes:
         errors: those that it and its marked bases declare.
+        key: the one that it declares, or else the nearest of those bases.
     """
 
     def __init__(self, kind: type) -> None:
@@ -330,6 +331,7 @@ class Contract:
         self.kind = kind
         self.name = marks[-1].name
         self.doc = own_doc(kind)
+        self.key = next((each.key for each in reversed(marks) if each.key), None)
         try:
             self.errors = DeclaredErrors([each.errors for each in marks])
         except UsageError as exc:
@@ -348,14 +350,13 @@ class Contract:
             owner = next(each for each in self.kind.__mro__ if name in vars(each))
             types = types_for(self.kind, owner)
             try:
-                yield (
-                    name,
-                    MethodContract(
-                        self.name, name, function, isinstance(found, staticmethod), types
-                    ),
-                )
+                is_static = isinstance(found, staticmethod)
+                method = MethodContract(self.name, name, function, is_static, types)
+                if self.key is not None:
+                    self.key.check_parameters(method.hints, method.required)
             except UsageError as exc:
                 raise UsageError(f"{self.name}.{name}: {exc}") from None
+            yield name, method
 
 
 def contract_of(kind: object) -> Contract:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 from weakref import WeakKeyDictionary
 
 from libevrpc.errors import StatusCode, UsageError
+
+if TYPE_CHECKING:
+    from libevrpc.call.keys import DeclaredKey
 
 _Class = TypeVar("_Class", bound=type)
 _Error = TypeVar("_Error", bound=type[Exception])
@@ -19,15 +22,28 @@ class Mark:
 
     name: str
     errors: tuple[Any, ...] | Mapping[Any, Any]
+    key: DeclaredKey | None
 
 
 @overload
 def service(kind: _Class, /) -> _Class: ...
 @overload
 def service(
-    *, name: str | None = None, errors: Iterable[type[Exception]] | Mapping[_Error, StatusCode] = ()
+    *,
+    name: str | None = None,
+    errors: Iterable[type[Exception]] | Mapping[_Error, StatusCode] = (),
+    key: str | None = None,
+    spill: bool = False,
 ) -> Callable[[_Class], _Class]: ...
-def service(kind: Any = None, /, *, name: str | None = None, errors: Any = ()) -> Any:
+def service(
+    kind: Any = None,
+    /,
+    *,
+    name: str | None = None,
+    errors: Any = (),
+    key: str | None = None,
+    spill: bool = False,
+) -> Any:
     """Declare a class as a typed service, for `RpcServer.add_object` and `RpcClient.proxy`.
 
     The parameters and results of its public methods are validated and converted according to their
@@ -38,17 +54,27 @@ def service(kind: Any = None, /, *, name: str | None = None, errors: Any = ()) -
         name: the service name; by default the name of the class.
         errors: exception classes that are raised again in the caller. Their status is
             `FAILED_PRECONDITION`, unless you pass a mapping from class to status.
+        key: a parameter of every method, such as `"user"`, or a field of one, as in
+            `"order.user"`. Calls with equal keys run at one server, which can keep their state in
+            a `PerKey`; see docs/howto/keys.md.
+        spill: whether other servers may stand in for a key's server while that is full or fails.
+            It suits caches.
     """
     if not isinstance(errors, Iterable) or isinstance(errors, str | type):
         raise UsageError(f"errors = {errors!r}: write a list, such as errors=[OutOfStock]")
     if name is not None and not (isinstance(name, str) and name and "/" not in name):  # type: ignore[redundant-expr]
         raise UsageError(f"name = {name!r}: write a text without a slash, such as 'shop.Orders'")
     declared = dict(errors) if isinstance(errors, Mapping) else tuple(errors)
+    declaration = None
+    if key is not None or spill:
+        from libevrpc.call.keys import declared_key  # Most programs need none of its imports.
+
+        declaration = declared_key(key, spill)
 
     def mark(kind: Any) -> Any:
         if not isinstance(kind, type):
             raise UsageError(f"@service is for a class, not for {kind!r}; a name is name='...'")
-        _marks[kind] = Mark(name or kind.__name__, declared)
+        _marks[kind] = Mark(name or kind.__name__, declared, declaration)
         return kind
 
     return mark if kind is None else mark(kind)

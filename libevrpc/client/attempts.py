@@ -25,6 +25,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.balancing.faults import is_fault
+from libevrpc.balancing.keys import OwnedKey
 from libevrpc.balancing.retry import Retry
 from libevrpc.call.nested import Dependency, Hop, is_refusal, is_unexpected_refusal
 from libevrpc.call.stream import ClientStream
@@ -404,6 +405,7 @@ class Attempts:
             fails_fast=options.settings.fails_fast,
             waits_for_ready=options.waits_for is not None,
             status_policy=options.spec.status_retries,
+            keeps_server=type(options.key) is OwnedKey,
         )
 
     def _report_lack(self, call: ClientCall, error: RpcError, now_s: float) -> Lack | None:

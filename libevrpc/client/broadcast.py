@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Collection, Sized
+from collections.abc import Callable, Collection, Iterable, Sized
 from copy import copy
 from typing import Any, Literal, cast
 
+from libevrpc.balancing.tags import GRANT
+from libevrpc.call.service import declarations_of, mark_of
 from libevrpc.channel.channel import Channel
 from libevrpc.client.attempts import no_server_error, reporting_time_s
 from libevrpc.client.drivers import start_future
@@ -61,6 +63,16 @@ def refuse_key(keywords: dict[str, Any]) -> None:
         )
 
 
+def _refuse_owned_keys(service: str, endpoints: Iterable[Endpoint]) -> None:
+    """Raise UsageError if every server would forward its call to the one owner of the key."""
+    marks = filter(None, map(mark_of, declarations_of(service)))
+    tags = (tag for each in endpoints for tag in each.tags if tag.startswith(GRANT))
+    if any(each.key and not each.key.spill for each in marks) or any(
+        tag.endswith(f":{service}") for tag in tags
+    ):
+        raise UsageError(f"{service} declares a key, so a call has one server: do not broadcast it")
+
+
 def broadcast(mode: Mode, options: CallOptions, payload: Sized) -> dict[str, Any]:
     """See `Broadcast.run`."""
     return Broadcast(options, payload, mode).run()
@@ -107,6 +119,7 @@ class Broadcast:
         order = [endpoint.address for endpoint in self._waiting]
         if not order:
             return {}
+        _refuse_owned_keys(self._options.spec.service, self._waiting)
         try:
             self._start_calls()
             self._ended.wait()

@@ -7,6 +7,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
+from libevrpc.balancing.keys import OwnedKey
 from libevrpc.client.controller import ClientController
 from libevrpc.client.future import waited
 from libevrpc.client.method import MethodSpec
@@ -21,6 +22,7 @@ from libevrpc.errors import RpcError, UsageError
 
 if TYPE_CHECKING:
     from libevrpc.call.contract import Contract, MethodContract
+    from libevrpc.call.keys import DeclaredKey
 
 Service = TypeVar("Service")
 Parameters = ParamSpec("Parameters")
@@ -64,18 +66,21 @@ class ProxyOwner(Protocol):
 Reraise = Callable[[RpcError], None]
 """See `DeclaredErrors.reraise`."""
 
+Keyed = Callable[[dict[str, Any]], CallOptions]
+"""Returns the options of a call that is routed by the key among these named arguments."""
+
 
 class ProxyStyle(NamedTuple):
     """Describes how the functions of a proxy make their calls: blocking, or on asyncio.
 
     Attributes:
         make_function: returns the function of a method. It does not get the proxy, because a
-            reference to that would be a cycle.
+            reference to that would be a cycle. If the service declares a key, it gets a `Keyed`.
         waits: the functions block their thread.
     """
 
     make_function: Callable[
-        [MethodContract, Callable[[], CallOptions], Reraise], Callable[..., Any]
+        [MethodContract, Callable[[], CallOptions], Keyed | None, Reraise], Callable[..., Any]
     ]
     waits: bool
 
@@ -104,6 +109,8 @@ class Proxy:
         self._style = style or _BLOCKING
         if options.get("borrow_arrays") and not self._style.waits:
             raise UsageError("borrow_arrays needs a blocking proxy; call one by asyncio.to_thread")
+        if (key := self._contract.key) and options.get("key") is not None:
+            raise UsageError(f"{self._contract.name} declares the key {key.path}: leave key= out")
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name.startswith("_"):
@@ -121,7 +128,7 @@ class Proxy:
             spec,
             given("timeout_s"),
             given("controller"),
-            given("key"),
+            given("key") if self._contract.key is None else b"",  # see `_keyed`
             given("idempotent"),
             self._style.waits and not method.streams.responses,
             given("metadata"),
@@ -129,7 +136,8 @@ class Proxy:
         errors = self._contract.errors
         raises_base = Rule.RAISES_DECLARED_BASE.holds(self._client.settings.edition)
         reraise = errors.reraise_or_base if raises_base else errors.reraise
-        function = self._style.make_function(method, options, reraise)
+        keyed = self._contract.key and _keyed(self._contract.key, options)
+        function = self._style.make_function(method, options, keyed, reraise)
         function.__name__ = name
         function.__qualname__ = spec.label
         function.__doc__ = method.doc
@@ -148,8 +156,30 @@ class Proxy:
         return type(self), (self._client, self._contract.kind, self._options)
 
 
+def _keyed(key: DeclaredKey, options: Callable[[], CallOptions]) -> Keyed:
+    """Return what routes a call by its key. `options` have a key, so no two calls share them."""
+    from libevrpc.call.keys import bytes_of
+
+    find = key.typed_finder()
+    kind = bytes if key.spill else OwnedKey
+
+    def keyed(arguments: dict[str, Any]) -> CallOptions:
+        made = options()
+        try:
+            found = find(arguments)
+            made.key = kind(found.encode() if type(found) is str else bytes_of(found))
+        except (LookupError, AttributeError, TypeError, ValueError):
+            made.key = None  # The server converts the value and forwards the call, or refuses it.
+        return made
+
+    return keyed
+
+
 def _blocking_function(
-    method: MethodContract, options: Callable[[], CallOptions], reraise: Reraise
+    method: MethodContract,
+    options: Callable[[], CallOptions],
+    keyed: Keyed | None,
+    reraise: Reraise,
 ) -> Callable[..., Any]:
     """Return a function that calls a method and waits."""
     names = method.positional
@@ -163,16 +193,17 @@ def _blocking_function(
         else:
             keywords = method.by_name(positional, keywords)
         try:
-            return run(options(), ((), keywords))
+            return run(options() if keyed is None else keyed(keywords), ((), keywords))
         except RpcError as error:
             reraise(error)
             raise
 
     def stream(*positional: Any, **keywords: Any) -> Any:
         request, items = method.opening(positional, keywords)
+        made = options() if keyed is None else keyed(request.keywords)
         if not method.stream_name:
-            return _Responses(Exchange(options(), request), None, reraise)
-        exchange = Exchange(options(), None, items)
+            return _Responses(Exchange(made, request), None, reraise)
+        exchange = Exchange(made, None, items)
         messages = chain([request], items)
         if method.streams.responses:
             return _Responses(exchange, messages, reraise)

@@ -131,6 +131,7 @@ class Terms:
     status_policy: StatusPolicy | None = None
     has_credit: bool = True  # False once the budget has refused a credit for this failure
     throttled: bool = False  # True once the throttle has refused a retry for this failure
+    keeps_server: bool = False  # the call has an `OwnedKey`
 
 
 class Action(Enum):
@@ -168,7 +169,10 @@ def decide(failure: Failure, history: History, terms: Terms, now_s: float) -> De
             or _after_failed_dial(failure, history, terms, now_s)
             or _by_budget(failure, history, terms, now_s)
         )
-    return decision or _by_call_or_method(failure, history, terms, now_s)
+    decision = decision or _by_call_or_method(failure, history, terms, now_s)
+    if terms.keeps_server and not (failure.broken or failure.lack):
+        decision.history = replace(decision.history, tried=history.tried)
+    return decision
 
 
 def is_returned(failure: Failure, history: History) -> bool:

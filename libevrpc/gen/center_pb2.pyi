@@ -202,7 +202,7 @@ class GoodbyeResponse(_message.Message):
     def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PullRequest(_message.Message):
-    __slots__ = ("client_id", "service", "cluster_id", "epoch", "version", "wait_ms", "revision")
+    __slots__ = ("client_id", "service", "cluster_id", "epoch", "version", "wait_ms", "revision", "is_owner")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -210,6 +210,7 @@ class PullRequest(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
+    IS_OWNER_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     service: str
     cluster_id: str
@@ -217,7 +218,8 @@ class PullRequest(_message.Message):
     version: int
     wait_ms: int
     revision: int
-    def __init__(self, client_id: _Optional[str] = ..., service: _Optional[str] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., wait_ms: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
+    is_owner: bool
+    def __init__(self, client_id: _Optional[str] = ..., service: _Optional[str] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., wait_ms: _Optional[int] = ..., revision: _Optional[int] = ..., is_owner: _Optional[bool] = ...) -> None: ...
 
 class PullResponse(_message.Message):
     __slots__ = ("not_ready", "centers", "map", "stale", "services", "places", "retry_after_ms", "spread_ms", "revision", "patch")

@@ -426,4 +426,6 @@ def test_a_drained_server_gets_its_own_keys_from_a_table_that_has_grown():
 
 def test_the_loans_of_servers_that_never_return_are_limited():
     loans = {f"gone{n}": Loan((n,), 512) for n in range(100)}
-    assert list(updated_loans(loans, Assigned((), b""), (), (), ())) == list(loans)[-ABSENT_MAX:]
+    for servers, kept in ((30, ABSENT_MAX), (2, 8)):
+        members = [f"here{n}" for n in range(servers)]
+        assert list(updated_loans(loans, Assigned((), b""), members, (), ())) == list(loans)[-kept:]

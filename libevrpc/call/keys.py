@@ -1,0 +1,142 @@
+"""The declared key of a service: where a request has it, and the bytes that choose its slot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from operator import itemgetter
+from typing import Any, Literal, get_args, get_origin, get_type_hints
+from uuid import UUID
+
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+
+from libevrpc.config.spelling import nearest
+from libevrpc.encoding.hints import UNIONS, bare, origin_of, shown
+from libevrpc.errors import UsageError, with_article
+
+_KEY_TYPES = (str, bytes, int, UUID)
+_MUST_BE = "a key is a str, bytes, int or UUID"
+_NO_KEY_FIELDS = (
+    FieldDescriptor.TYPE_BOOL,
+    FieldDescriptor.TYPE_DOUBLE,
+    FieldDescriptor.TYPE_FLOAT,
+    FieldDescriptor.TYPE_GROUP,
+    FieldDescriptor.TYPE_MESSAGE,
+)
+
+
+def bytes_of(key: object) -> bytes:
+    """Return the bytes from which a key's slot is computed. All versions must agree on them.
+
+    Raises:
+        TypeError: the value is no key.
+        ValueError: it is text that UTF-8 cannot carry.
+    """
+    if isinstance(key, str):
+        return key.encode()
+    if isinstance(key, int) and not isinstance(key, bool):
+        return b"%d" % key
+    if isinstance(key, bytes):
+        return key
+    if isinstance(key, UUID):
+        return str(key).encode()
+    raise TypeError(f"{_MUST_BE}, not {with_article(type(key).__name__)}")
+
+
+@dataclass(frozen=True, slots=True)
+class DeclaredKey:
+    """The arguments `key` and `spill` of a service.
+
+    Attributes:
+        path: a parameter or a field of the request, and further fields after dots.
+        spill: other servers may stand in for the key's owner.
+    """
+
+    path: str
+    spill: bool
+
+    def finder(self) -> Callable[[Any], Any]:
+        """Return a function that finds the key in named arguments, or in a protobuf message.
+
+        The function raises LookupError or AttributeError if the key is missing.
+        """
+        names = self.path.split(".")
+
+        def find(value: Any) -> Any:
+            for name in names:
+                value = value[name] if isinstance(value, dict) else getattr(value, name)
+            return value
+
+        return find
+
+    def typed_finder(self) -> Callable[[Any], Any]:
+        """Do `finder` for named arguments alone, which is faster if the key is a parameter."""
+        return self.finder() if "." in self.path else itemgetter(self.path)
+
+    def check_parameters(self, hints: Mapping[str, Any], required: frozenset[str]) -> None:
+        """Raise UsageError unless each call of a typed method with these parameters has a key."""
+        parameter, *fields = self.path.split(".")
+        if parameter not in hints:
+            raise self._error(f"it has no parameter {parameter}{nearest(parameter, hints)}")
+        if parameter not in required:
+            raise self._error(f"remove the default of {parameter}, since every call needs a key")
+        self._check_hint(hints[parameter], fields)
+
+    def _check_hint(self, hint: Any, fields: list[str]) -> None:
+        hint = bare(hint)
+        kind = origin_of(hint)
+        if get_origin(hint) in UNIONS:
+            for member in get_args(hint):
+                self._check_hint(member, fields)
+        elif get_origin(hint) is Literal:
+            for value in get_args(hint):
+                self._check_hint(type(value), fields)
+        elif hint is Any or kind is dict or not isinstance(kind, type):
+            return  # Only the value of each call shows whether it has a key.
+        elif not fields:
+            if not issubclass(kind, _KEY_TYPES) or kind is bool:
+                raise self._error(f"{_MUST_BE}, not {shown(hint)}")
+        elif not isinstance(getattr(kind, fields[0], None), property):
+            try:
+                known = get_type_hints(kind)
+            except (NameError, TypeError):  # it names a local class, which its library has resolved
+                return
+            if fields[0] not in known:
+                hinted = nearest(fields[0], known)
+                raise self._error(f"{shown(hint)} has no field {fields[0]}{hinted}")
+            self._check_hint(known[fields[0]], fields[1:])
+
+    def check_message(self, request: Descriptor) -> None:
+        """Raise UsageError unless a protobuf request has a key."""
+        message: Descriptor | None = request
+        for name in self.path.split("."):
+            known = {} if message is None else message.fields_by_name
+            if name not in known:
+                raise self._error(f"{request.name} has no field {name}{nearest(name, known)}")
+            field = known[name]
+            # `label` is gone from protobuf 7, and `is_repeated` came with 6.32.
+            if getattr(field, "is_repeated", None) or getattr(field, "label", 0) == 3:
+                raise self._error(f"the field {name} is repeated")
+            message = field.message_type
+        if field.type in _NO_KEY_FIELDS:
+            raise self._error(f"the field {name} must be a string, bytes or an integer")
+
+    def _error(self, problem: str) -> UsageError:
+        return UsageError(f"key = {self.path!r}: {problem}")
+
+
+def declared_key(key: object, spill: object) -> DeclaredKey | None:
+    """Return the declaration in the arguments `key` and `spill`, if there is one.
+
+    Raises:
+        UsageError: they are invalid.
+    """
+    if not isinstance(spill, bool) or (spill and key is None):
+        raise UsageError(f"spill = {spill!r}: write True or False, together with key='...'")
+    if key is None:
+        return None
+    if not (isinstance(key, str) and all(map(str.isidentifier, key.split(".")))):
+        raise UsageError(
+            f"key = {key!r}: name a parameter or a field, as in 'user' or 'order.user'"
+        )
+    return DeclaredKey(key, spill)
