@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from libevrpc.server.calls.call import current_controller
     from libevrpc.server.calls.controller import Deferred, ServerController
     from libevrpc.server.http_registry import HttpRegistry
+    from libevrpc.server.keys.per_key import PerKey
     from libevrpc.server.monitoring.statistics import ServerStatistics
     from libevrpc.server.processes.index import process_index
     from libevrpc.server.server import RpcServer
@@ -90,6 +91,7 @@ __all__ = [
     "HttpReply",
     "HttpRequest",
     "MethodStatistics",
+    "PerKey",
     "ProtocolError",
     "RpcClient",
     "RpcError",
@@ -155,6 +157,7 @@ _MODULES = {
     "inline": "server.services.services",
     "lifespan": "call.hooks",
     "on_start": "call.hooks",
+    "PerKey": "server.keys.per_key",
     "on_stop": "call.hooks",
     "process_index": "server.processes.index",
     "register_type": "encoding.typed.own_types",

@@ -8,7 +8,7 @@ from operator import itemgetter
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 from uuid import UUID
 
-from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.descriptor import Descriptor, FieldDescriptor, ServiceDescriptor
 
 from libevrpc.config.spelling import nearest
 from libevrpc.encoding.hints import UNIONS, bare, origin_of, shown
@@ -16,6 +16,7 @@ from libevrpc.errors import UsageError, with_article
 
 _KEY_TYPES = (str, bytes, int, UUID)
 _MUST_BE = "a key is a str, bytes, int or UUID"
+_REPEATED = FieldDescriptor.LABEL_REPEATED
 _NO_KEY_FIELDS = (
     FieldDescriptor.TYPE_BOOL,
     FieldDescriptor.TYPE_DOUBLE,
@@ -106,16 +107,20 @@ class DeclaredKey:
                 raise self._error(f"{shown(hint)} has no field {fields[0]}{hinted}")
             self._check_hint(known[fields[0]], fields[1:])
 
-    def check_message(self, request: Descriptor) -> None:
-        """Raise UsageError unless a protobuf request has a key."""
+    def check_methods(self, service: ServiceDescriptor) -> None:
+        """Raise UsageError unless each request of a protobuf service has a key."""
+        for method in service.methods:
+            self._check_message(method.input_type)
+
+    def _check_message(self, request: Descriptor) -> None:
         message: Descriptor | None = request
         for name in self.path.split("."):
             known = {} if message is None else message.fields_by_name
             if name not in known:
                 raise self._error(f"{request.name} has no field {name}{nearest(name, known)}")
             field = known[name]
-            # `label` is gone from protobuf 7, and `is_repeated` came with 6.32.
-            if getattr(field, "is_repeated", None) or getattr(field, "label", 0) == 3:
+            # `label` is gone from protobuf 7, and 5.29 lacks `is_repeated`.
+            if getattr(field, "is_repeated", None) or getattr(field, "label", 0) == _REPEATED:
                 raise self._error(f"the field {name} is repeated")
             message = field.message_type
         if field.type in _NO_KEY_FIELDS:
@@ -123,20 +128,3 @@ class DeclaredKey:
 
     def _error(self, problem: str) -> UsageError:
         return UsageError(f"key = {self.path!r}: {problem}")
-
-
-def declared_key(key: object, spill: object) -> DeclaredKey | None:
-    """Return the declaration in the arguments `key` and `spill`, if there is one.
-
-    Raises:
-        UsageError: they are invalid.
-    """
-    if not isinstance(spill, bool) or (spill and key is None):
-        raise UsageError(f"spill = {spill!r}: write True or False, together with key='...'")
-    if key is None:
-        return None
-    if not (isinstance(key, str) and all(map(str.isidentifier, key.split(".")))):
-        raise UsageError(
-            f"key = {key!r}: name a parameter or a field, as in 'user' or 'order.user'"
-        )
-    return DeclaredKey(key, spill)

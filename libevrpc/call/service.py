@@ -65,11 +65,7 @@ def service(
     if name is not None and not (isinstance(name, str) and name and "/" not in name):  # type: ignore[redundant-expr]
         raise UsageError(f"name = {name!r}: write a text without a slash, such as 'shop.Orders'")
     declared = dict(errors) if isinstance(errors, Mapping) else tuple(errors)
-    declaration = None
-    if key is not None or spill:
-        from libevrpc.call.keys import declared_key  # Most programs need none of its imports.
-
-        declaration = declared_key(key, spill)
+    declaration = declared_key(key, spill)
 
     def mark(kind: Any) -> Any:
         if not isinstance(kind, type):
@@ -78,6 +74,25 @@ def service(
         return kind
 
     return mark if kind is None else mark(kind)
+
+
+def declared_key(key: object, spill: object) -> DeclaredKey | None:
+    """Return the declaration in the arguments `key` and `spill`, if there is one.
+
+    Raises:
+        UsageError: they are invalid.
+    """
+    if not isinstance(spill, bool) or (spill and key is None):
+        raise UsageError(f"spill = {spill!r}: write True or False, together with key='...'")
+    if key is None:
+        return None
+    if not (isinstance(key, str) and all(map(str.isidentifier, key.split(".")))):
+        raise UsageError(
+            f"key = {key!r}: name a parameter or a field, as in 'user' or 'order.user'"
+        )
+    from libevrpc.call.keys import DeclaredKey  # Most programs need none of its imports.
+
+    return DeclaredKey(key, spill)
 
 
 _marks: WeakKeyDictionary[type, Mark] = WeakKeyDictionary()

@@ -346,6 +346,21 @@ class ServerStream(Stream):
             if not self._ended:
                 self._binding.act(self._engine.accept_stream, self._request)
 
+    def peek(self) -> bytes | None:
+        """Accept the stream, and return what `receive` will return first."""
+        self.accept()
+        with self._lock:
+            self._wait(self._readable, None)
+            return self._first()
+
+    async def peek_async(self) -> bytes | None:
+        """Do `peek` without blocking the asyncio loop."""
+        self.accept()
+        return await self._when(self._readable, self._first)
+
+    def _first(self) -> bytes | None:
+        return self._engine.inflated(self._inbox[0]) if self._inbox else self._take()
+
     def on_caller_left(self, hook: Callable[[RpcError, bool], object]) -> None:
         """Call `hook` when the client or its connection ends a raw stream; with True if it failed.
 

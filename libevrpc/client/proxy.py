@@ -136,7 +136,7 @@ class Proxy:
         errors = self._contract.errors
         raises_base = Rule.RAISES_DECLARED_BASE.holds(self._client.settings.edition)
         reraise = errors.reraise_or_base if raises_base else errors.reraise
-        keyed = self._contract.key and _keyed(self._contract.key, options)
+        keyed = None if self._contract.key is None else _keyed(self._contract.key, options)
         function = self._style.make_function(method, options, keyed, reraise)
         function.__name__ = name
         function.__qualname__ = spec.label

@@ -100,9 +100,19 @@ def chain_of_context(context: ssl.SSLContext) -> Chain:
     trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     trusting.check_hostname = False
     trusting.verify_mode = ssl.CERT_NONE
+    client = handshake_in_memory(trusting, context)
+    with contextlib.suppress(ValueError):
+        return (_parsed((client and client.getpeercert(binary_form=True)) or b"").validity,)
+    return ()
+
+
+def handshake_in_memory(
+    trusting: ssl.SSLContext, context: ssl.SSLContext, host: str | None = None
+) -> ssl.SSLObject | None:
+    """Return a client's end after a handshake with a server's `context`; None if that fails."""
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
     with contextlib.suppress(OSError, ValueError):  # as when TLS 1.2 needs a client's certificate
-        client = trusting.wrap_bio(to_client, to_server)
+        client = trusting.wrap_bio(to_client, to_server, server_hostname=host)
         server = context.wrap_bio(to_server, to_client, server_side=True)
         for side in (client, server, client, server):  # at most two round trips (RFC 8446, 2.1)
             with contextlib.suppress(ssl.SSLWantReadError):
@@ -110,8 +120,8 @@ def chain_of_context(context: ssl.SSLContext) -> Chain:
                 if side is client:
                     break
         client.do_handshake()
-        return (_parsed(client.getpeercert(binary_form=True) or b"").validity,)
-    return ()
+        return client
+    return None
 
 
 def _parsed(certificate: bytes) -> _Certificate:

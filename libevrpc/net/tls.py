@@ -23,7 +23,7 @@ from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated
 from libevrpc.net.addresses import Endpoint
-from libevrpc.net.certificates import Chain, chain_of_context, chain_of_file
+from libevrpc.net.certificates import Chain, chain_of_context, chain_of_file, handshake_in_memory
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.expiry import ExpiryWatch, expiry_metrics, warn_of_expiry
 from libevrpc.net.pieces import slice_of
@@ -133,10 +133,7 @@ class TlsSocket(socket.socket):
         """Return the URIs and host names of the peer's certificate; else its common name."""
         with self.tls_lock:
             found: Any = (self.tls.getpeercert() if self._shaken else None) or {}
-        other = found.get("subjectAltName", ())
-        names = [name for wanted in ("URI", "DNS") for kind, name in other if kind == wanted]
-        subject = (pair for part in found.get("subject", ()) for pair in part)
-        return tuple(names or (name for kind, name in subject if kind == "commonName"))
+        return _names_in(found)
 
     @accelerated
     def recv(self, size: int, flags: int = 0, /) -> bytes:
@@ -389,6 +386,10 @@ class ServerTls:
             log.warning("refused peer=%s: %s", peer, cause)
 
 
+_NO_CHECK_TIME = 0x200000
+"""X509_V_FLAG_NO_CHECK_TIME in OpenSSL's x509_vfy.h. An expired certificate may yet be renewed."""
+
+
 class ClientTls:
     """The TLS of outgoing connections; see `DialOptions.secure`. Thread-safe.
 
@@ -456,6 +457,34 @@ def _contexts(
     if not isinstance(given, ssl.SSLContext) or given.protocol not in (protocol, ssl.PROTOCOL_TLS):
         raise ConfigError(f"argument ssl_context: must be an ssl.SSLContext({protocol.name})")
     return Reloading("certificate", (), lambda: _Loaded(given, given_chain))
+
+
+def _names_in(certificate: Any) -> tuple[str, ...]:
+    other = certificate.get("subjectAltName", ())
+    names = [name for wanted in ("URI", "DNS") for kind, name in other if kind == wanted]
+    subject = (pair for part in certificate.get("subject", ()) for pair in part)
+    return tuple(names or (name for kind, name in subject if kind == "commonName"))
+
+
+def own_names(settings: ServerSettings, host: str) -> tuple[tuple[str, ...], str]:
+    """Return the names in a server's certificate, and the one that its replicas' must have.
+
+    The second is empty if the certificate covers the server's own `host`, so theirs do likewise.
+
+    Raises:
+        ConfigError: a file is wrong.
+    """
+    server = _load(settings, ssl.PROTOCOL_TLS_SERVER)
+    server.verify_mode = ssl.CERT_NONE
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.load_verify_locations(settings.tls_cert_file)
+    client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
+    if (shaken := handshake_in_memory(client, server, host or "localhost")) is not None:
+        return _names_in(shaken.getpeercert()), ""
+    client.check_hostname = False
+    shaken = handshake_in_memory(client, server)
+    names = () if shaken is None else _names_in(shaken.getpeercert())
+    return names, next((name for name in names if ":" not in name and "*" not in name), "")
 
 
 def client_context(settings: ClientSettings) -> ssl.SSLContext:

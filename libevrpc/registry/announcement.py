@@ -2,10 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Protocol
 
 from libevrpc.cluster.usage import RecentCalls, Usage
+
+if TYPE_CHECKING:
+    from libevrpc.cluster.clustermap import ClusterMap
+    from libevrpc.cluster.ownership import Claim
+
+
+class SlotOwner(Protocol):
+    """A service with a declared key, whose slots the centers assign; see `Owner`. Thread-safe.
+
+    Attributes:
+        on_change: set by the registrar, and called on any thread when the claim may have changed.
+    """
+
+    name: str
+    on_change: Callable[[], object]
+
+    def claim(self) -> Claim | None:
+        """Return what to report."""
+
+    def want(self, wanted: bool) -> None:
+        """Ask for slots, or give them up."""
+
+    def take(self, part: ClusterMap) -> None:
+        """Follow a newer map."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +47,7 @@ class Announcement:
             entry per method.
         drained: clients call the server only if they have no other one.
         ready: if False, clients do not find the server.
+        owners: for centers only. It includes a removed service that may still have slots.
     """
 
     address: str
@@ -32,6 +58,7 @@ class Announcement:
     methods: tuple[str, ...] = ()
     drained: bool = False
     ready: bool = True
+    owners: tuple[SlotOwner, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

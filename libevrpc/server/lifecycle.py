@@ -32,9 +32,13 @@ from libevrpc.server.waiting import InterruptibleEvent
 from libevrpc.system import system
 
 if TYPE_CHECKING:
+    from libevrpc.server.keys.keys import Keys
     from libevrpc.server.probe_port import ProbePort
 
 log = logging.getLogger("libevrpc.server.server")  # Programs configure the logger by this name.
+
+_AFTER_HAND_OVER_S = 1.0
+"""The calls that came during a hand-over get this long, even if that has used up `drain_s`."""
 
 _started_servers: weakref.WeakSet[PublicServer] = weakref.WeakSet()
 
@@ -106,6 +110,8 @@ class Lifecycle:
                     " several servers if you need more cores"
                 )
         self._policy.check_services(self._services.entries())
+        if self._services.keys is not None:
+            self._services.keys.check()
 
     @contextlib.contextmanager
     def answering_probes(self) -> Iterator[None]:
@@ -223,6 +229,8 @@ class Lifecycle:
 
     def serve(self, sockets: Sockets, common: SharedPort | None = None) -> None:
         """Start the threads of this process, and register."""
+        if self._services.keys is not None:
+            self._services.keys.start(self._membership.address)
         self.mark_serving(self._shut_down)
         self._threads.start(sockets, common, self._services.methods, self._adapters)
         self._membership.join(self._threads.wait_for)
@@ -305,9 +313,29 @@ class Lifecycle:
             self.stopped.set()
 
     def _shut_down(self, drain_s: float) -> None:
-        self._membership.leave()
-        self._threads.stop(drain_s, self.hurry, self._run_stop_hooks)
+        if (keys := self._services.keys) is None:
+            self._membership.leave()
+            self._threads.stop(drain_s, self.hurry, self._run_stop_hooks)
+        else:
+            self._shut_down_with(keys, drain_s)
         log.log(self.log_level, "stopped")
+
+    def _shut_down_with(self, keys: Keys, drain_s: float) -> None:
+        """Hand over the keys before the goodbye, which would let their next owners load at once."""
+
+        def after_calls() -> None:
+            keys.close(max(0.0, until_s - monotonic_s()), self.hurry)
+            self._run_stop_hooks()
+
+        until_s = monotonic_s() + drain_s
+        left_s = drain_s
+        if keys.owners():
+            self._membership.give_up_keys()
+            keys.hand_over(drain_s, self.hurry)
+            left_s = max(until_s - monotonic_s(), min(drain_s, _AFTER_HAND_OVER_S))
+        self._membership.leave()
+        keys.refuse_waiting()
+        self._threads.stop(left_s, self.hurry, after_calls)
 
     def _run_stop_hooks(self) -> None:
         self._hooks.stop(self._threads.loop_to_wait_for)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from os import PathLike
 from typing import TYPE_CHECKING, Self, Unpack
 
@@ -12,6 +13,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 from libevrpc import gil
 from libevrpc.aliases import also_named
 from libevrpc.call.interception import Interceptor
+from libevrpc.call.service import declared_key
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import UsageError
@@ -123,6 +125,8 @@ class RpcServer:
         descriptor: ServiceDescriptor | None = None,
         *,
         inline: bool | Iterable[str] = False,
+        key: str | None = None,
+        spill: bool = False,
     ) -> None:
         """Serve a protobuf service. A server with one process may already be running.
 
@@ -133,11 +137,15 @@ class RpcServer:
             descriptor: the service's descriptor. A subclass of `libevrpc.service_base` needs none.
             inline: True, or the names of some methods, to run the handlers on the loop thread. They
                 must not block. Compressed requests still go to a worker.
+            key: a field of every request, such as `"user"` or `"order.user"`, by which the service
+                keeps state; see `libevrpc.service`.
+            spill: as in `libevrpc.service`.
 
         Raises:
             UsageError: the descriptor or a handler is missing, or the service is already served.
         """
-        self._parts.services.add_protobuf(implementation, descriptor, inline)
+        declared = declared_key(key, spill)
+        self._parts.services.add_protobuf(implementation, descriptor, inline, declared)
 
     def add_object(
         self,
@@ -361,7 +369,11 @@ class RpcServer:
         group = self._parts.state.group
         if group is not None:
             return group.figures().counts
-        return self._parts.threads.statistics(self._parts.services.methods)
+        counts = self._parts.threads.statistics(self._parts.services.methods)
+        if (keys := self._parts.services.keys) is None:
+            return counts
+        hand_overs = keys.count_unfinished(self._parts.membership.steering.overrides.drained)
+        return replace(counts, unfinished=counts.unfinished + hand_overs)
 
 
 def parts_of(server: RpcServer) -> ServerParts:

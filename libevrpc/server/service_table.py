@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from google.protobuf.descriptor import ServiceDescriptor
 
@@ -23,6 +23,10 @@ from libevrpc.server.services.services import object_services, service_entries
 from libevrpc.server.state import ServerState
 from libevrpc.server.threads import ServerThreads
 
+if TYPE_CHECKING:
+    from libevrpc.call.keys import DeclaredKey
+    from libevrpc.server.keys.keys import Keys
+
 _WITHDRAW_MAX_S = 2.0
 """A service that is withdrawn from the registries is still served for at most this long."""
 _WITHDRAW_QUIET_S = 0.25
@@ -35,6 +39,7 @@ class _Service(NamedTuple):
     name: str
     offer: Offer
     entries: list[MethodEntry]
+    key: DeclaredKey | None
 
 
 class ServiceTable:
@@ -47,6 +52,7 @@ class ServiceTable:
         methods: all methods that are served, including the internal ones.
         json_rules: how the methods of protobuf services read and write JSON.
         on_object_added: called with the names of the services that a program's object has added.
+        keys: None until a service declares a key.
     """
 
     def __init__(
@@ -58,6 +64,8 @@ class ServiceTable:
         threads: ServerThreads,
         membership: Membership,
     ) -> None:
+        self.keys: Keys | None = None
+        self._settings = settings
         self._forks = settings.processes > 1
         self._decoded_bytes_max = settings.decoded_bytes_max
         self._edition = settings.edition
@@ -90,6 +98,7 @@ class ServiceTable:
         implementation: object,
         descriptor: ServiceDescriptor | None,
         inline: bool | Iterable[str],
+        key: DeclaredKey | None = None,
     ) -> None:
         """Serve a protobuf service; see `RpcServer.add_service`."""
         if descriptor is None:
@@ -101,7 +110,10 @@ class ServiceTable:
                 " for a typed service or a plain object, use add_object"
             )
         entries = service_entries(descriptor, implementation, inline=inline, json=self.json_rules)
-        self._add_with_hooks(implementation, [_Service(descriptor.full_name, descriptor, entries)])
+        if key is not None:
+            key.check_methods(descriptor)
+        service = _Service(descriptor.full_name, descriptor, entries, key)
+        self._add_with_hooks(implementation, [service])
 
     def add_object(
         self,
@@ -119,7 +131,10 @@ class ServiceTable:
             decoded_bytes_max=self._decoded_bytes_max,
             edition=self._edition,
         )
-        services = [_Service(offer.name, offer, entries) for offer, entries in found]
+        services = [
+            _Service(offer.name, offer, entries, offer.contract.key if offer.contract else None)
+            for offer, entries in found
+        ]
         self._add_with_hooks(target, services)
 
     def _add_with_hooks(self, target: object, services: Sequence[_Service]) -> None:
@@ -133,13 +148,20 @@ class ServiceTable:
         if hooks and starts_now:
             self._hooks.start(self._threads.loop_to_wait_for, hooks)
         for service in services:
-            self.add(service.name, service.offer, service.entries)
+            self.add(service.name, service.offer, service.entries, service.key, target)
         if hooks and not starts_now:
             self._hooks.add(hooks)
         self.on_object_added([service.name for service in services])
 
-    def add(self, name: str, offer: Offer | None, entries: list[MethodEntry]) -> None:
-        """Serve the methods of a service. Without an `offer`, no registry or page names it."""
+    def add(
+        self,
+        name: str,
+        offer: Offer | None,
+        entries: list[MethodEntry],
+        key: DeclaredKey | None = None,
+        target: object = None,
+    ) -> None:
+        """Serve the methods of `target`. Without an `offer`, no registry or page names them."""
         state = self._state
         if state.has_started and self._forks:
             raise UsageError(
@@ -156,11 +178,23 @@ class ServiceTable:
             if state.is_serving and any(entry.is_async for entry in entries):
                 self._threads.start_runner()
             methods = self.methods.with_entries(entries)
+            if key is not None:
+                self._opened_keys().add(target, key, entries)
             self._policy.assign_rules(entries, self.entries(), running=state.has_started)
             if offer is not None:
                 self.offers = {**self.offers, name: offer}
             self._serve(methods)
             self._membership.set_offers(self.offers)
+
+    def _opened_keys(self) -> Keys:
+        if self.keys is None:
+            from libevrpc.server.keys.keys import Keys
+
+            self.keys = Keys(self._settings, self._policy, self._threads.wait_for)
+            self._membership.owners = self.keys.owners
+            if self._state.is_serving:
+                self.keys.start(self._membership.address)
+        return self.keys
 
     def remove(self, name: str) -> None:
         """Stop serving a service; see `RpcServer.remove_service`."""
@@ -170,17 +204,20 @@ class ServiceTable:
                 raise UsageError(f"service {name!r} is not served; services: {known}")
             self.offers = {key: offer for key, offer in self.offers.items() if key != name}
             self._membership.set_offers(self.offers)
-            if not self._membership.is_registered:
+            is_registered = self._membership.is_registered
+            if not is_registered:
                 self._serve(self.methods.without(name))
-                return
             self._leaving.add(name)
         try:
-            if may_block():
+            if self.keys is not None:
+                self.keys.remove(name, may_block())
+            if is_registered and may_block():
                 self._wait_until_unused(name)
         finally:
             with self._state.change_lock:
                 self._leaving.remove(name)
-                self._serve(self.methods.without(name, _REDIRECT_S))
+                if is_registered:
+                    self._serve(self.methods.without(name, _REDIRECT_S))
 
     def _wait_until_unused(self, name: str) -> None:
         entries = [entry for entry in self.entries() if entry.service == name]

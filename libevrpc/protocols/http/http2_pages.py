@@ -208,6 +208,10 @@ class Http2Pages(ServerEngine):
         """See `ServerEngine`."""
         return self._routes.encode(entry, request, result, extras)
 
+    def reply_type(self, entry: Callee, request: Request) -> int:
+        """See `ServerEngine`."""
+        return self._routes.reply_type(entry, request)
+
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`."""
         if request.streams is not None:

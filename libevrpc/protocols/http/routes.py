@@ -236,7 +236,7 @@ class HttpRoutes:
             request.streams = RESPONSE_STREAM
             request.stream_id = stream_id
             # The messages of a stream are encoded by this type. `decode` has that of the request.
-            request.head = Head(request.service, request.method, self._reply_type(entry, request))
+            request.head = Head(request.service, request.method, self.reply_type(entry, request))
 
     def rejected(self, engine: ServerEngine, reply: HttpReply, path: str) -> Rejected | None:
         """Return the event that counts the refusal of a call; None: `reply` is no such refusal."""
@@ -280,7 +280,7 @@ class HttpRoutes:
                 fields = extras.response_fields
                 status = status_event(None, {key: str(value) for key, value in fields.items()})
             return Response(len(status), status)
-        body = entry.encode(result, self._reply_type(entry, request))
+        body = entry.encode(result, self.reply_type(entry, request))
         if extras is None:
             return body
         headers = list(_RESULT_HEADERS[call.head.content_type])
@@ -295,7 +295,8 @@ class HttpRoutes:
         warn_of_lost_metadata("http", altered_headers(reply))
         return Response(len(body), reply)
 
-    def _reply_type(self, entry: Callee, request: Request) -> int:
+    def reply_type(self, entry: Callee, request: Request) -> int:
+        """Return the content type in which a result is written."""
         call, http = request.state
         if call.head.content_type != ContentType.JSON:
             return int(call.head.content_type)

@@ -19,9 +19,10 @@ So a field alone does not prove that its sender supports the extensions.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 
 from libevrpc.protocols.engine import NO_DEADLINE_S, Features, Oneway, TokenPlace
-from libevrpc.protocols.events import Awaiting, IdleProcess, LateCalls, Request
+from libevrpc.protocols.events import Awaiting, Head, IdleProcess, LateCalls, Request
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, ONEWAY_FIELD
 
 FEATURES = Features(
@@ -51,6 +52,9 @@ IDLE_FIELD = "evrpc-idle"
 AWAITING_FIELD = "evrpc-awaiting"
 MOVED_FIELD = "evrpc-moved"
 """Marks the refusal of a call whose client has taken an offer; it has the value of that offer."""
+FORWARDED_FIELD = "evrpc-forwarded"
+"""Marks a call that another server passes on to the owner of its key; see `Forwarded`."""
+
 INTERNAL_SERVICE = "evrpc.Internal"
 
 NOTICE_ID = -1
@@ -64,6 +68,7 @@ HELLO_VERSION = 1
 """Of the extensions; a peer with another version gets plain baidu_std."""
 _CLIENT_TIMEOUT_MS_MAX = 86_400_000
 _OWN_IDS_END = 1 << 32
+_FORWARDED_KEPT = 64
 
 
 def hello_field(
@@ -155,6 +160,43 @@ def read_awaiting(text: str) -> Awaiting | None:
     number, _, origin = text.partition(" ")
     is_valid = number.isascii() and number.isdecimal() and len(number) <= len(str(_OWN_IDS_END))
     return Awaiting(int(number), origin) if is_valid else None
+
+
+class Forwarded(Head):
+    """The head of a forwarded request. The server has yet to check what it claims.
+
+    Attributes:
+        fence: that of the receiver in the sender's map.
+        reply_type: the content type of the reply, which differs from the request's over HTTP.
+        token, names: the original caller's token, and the names in its certificate.
+    """
+
+    __slots__ = ("fence", "names", "reply_type", "token")
+
+    fence: int
+    reply_type: int
+    token: bytes
+    names: tuple[str, ...]
+
+
+@lru_cache(maxsize=_FORWARDED_KEPT)
+def forwarded_field(fence: int, reply_type: int, names: tuple[str, ...], token: bytes) -> str:
+    """Return the value of `FORWARDED_FIELD`: two numbers, then the token and names in hex."""
+    texts = (token, *(name.encode() for name in names))
+    return " ".join((f"{fence} {reply_type:d}", *(each.hex() for each in texts)))
+
+
+@lru_cache(maxsize=_FORWARDED_KEPT)
+def read_forwarded(name: tuple[str, str], content_type: int, text: str) -> Forwarded | None:
+    """Return the head of a request with this value of `FORWARDED_FIELD`; None: it is invalid."""
+    head = Forwarded(*name, content_type)
+    try:
+        fence, reply_type, token, *names = text.split(" ")
+        head.fence, head.reply_type, head.token = int(fence), int(reply_type), bytes.fromhex(token)
+        head.names = tuple(bytes.fromhex(each).decode() for each in names)
+    except ValueError:
+        return None
+    return head
 
 
 def is_oneway(request: Request) -> bool:

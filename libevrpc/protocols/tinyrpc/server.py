@@ -81,6 +81,7 @@ class TinyServer(ServerEngine):
 
     __slots__ = ("_codec", "_context", "_ended", "_goaway_sent", "_timeout_ms", "_token")
 
+    encodes_values = True
     features = FEATURES
 
     def __init__(self, dialect: Dialect, context: AdapterContext, token: bytes) -> None:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 
 from libevrpc.config.credentials import Tokens
-from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
 from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.engine import TokenPlace
-from libevrpc.protocols.events import Request
-from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
+from libevrpc.protocols.events import Head, Request
+from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE, Forwarded
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +27,9 @@ MISSING_FROM_ADAPTER = (
 NO_CERTIFICATE = "this method takes calls only with a client certificate or a token"
 WRONG = "the token that was sent is not one of this server's: check the client's token_file"
 REVOKED = "the token that was sent has been removed from this server's token_file"
+_NOT_OF_CONNECTION = STATUS_ERRNO_BASE + StatusCode.UNAUTHENTICATED
+"""Refuses one forwarded call. At 1004, a client would give up its connection and all its calls."""
+
 ONEWAY_GRACE_S = 1.0
 """How long one-way calls are still accepted after a revocation: until `TokenWatch` has closed an
 idle connection."""
@@ -88,6 +91,10 @@ class PeerCredentials:
     has_passed: bool = False
     ends_connection: bool = False
     properties: Callable[[], dict[str, list[bytes]]] = _plaintext_properties
+    _of_server: Authenticator | None = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._of_server = self._authenticator
 
     @property
     def settled(self) -> bool:
@@ -98,9 +105,49 @@ class PeerCredentials:
         """Return True if a message with this token is of an authenticated caller."""
         return self._authenticator is None or self._authenticator.accepts(token)
 
-    def identities(self, token_name: str) -> tuple[str, ...]:
-        """Return the names of a caller whose request has a token of this name."""
-        return (token_name, *self.names) if token_name else self.names
+    def identities(self, token_name: str, head: Head | None = None) -> tuple[str, ...]:
+        """Return the names of a caller whose request has this head, and a token of this name."""
+        names = head.names if type(head) is Forwarded else self.names
+        return (token_name, *names) if token_name else names
+
+    def proof_of(self, request: Request) -> tuple[tuple[str, ...], bytes]:
+        """Return the names in the certificate of a request's caller, and its token."""
+        if type(head := request.head) is Forwarded:
+            return head.names, head.token
+        token = self.token if self.token_name is not None else request.token
+        return self._certified_names(), (self._of_server and token) or b""
+
+    def _certified_names(self) -> tuple[str, ...]:
+        return self.names[1:] if self.token_name else self.names
+
+    def properties_for(self, head: Head) -> dict[str, list[bytes]]:
+        """Return the `properties`, but never a forwarding server's certificate as a caller's."""
+        properties = self.properties()
+        if type(head) is not Forwarded:
+            return properties
+        kept = {key: each for key, each in properties.items() if "security" in key}
+        names = [name.encode(errors="replace") for name in head.names]
+        return kept | {"x509_subject_alternative_name": names} if names else kept
+
+    def check_forwarded(
+        self,
+        head: Forwarded,
+        check_peer: Callable[[Forwarded, tuple[str, ...]], RpcError | None] | None,
+        checked: str | RpcError,
+    ) -> str | RpcError:
+        """Do `check` for the original caller, given its result for the forwarding server."""
+        if isinstance(checked, RpcError):
+            return checked
+        if check_peer is None:  # The sender's map shows an earlier process at this address.
+            return RpcError.from_errno(Errno.STOPPING, f"this server owns no key of {head.service}")
+        if error := check_peer(head, self._certified_names()):
+            return error
+        name = "" if self._of_server is None else self._of_server.name_of(head.token)
+        return (
+            RpcError(StatusCode.UNAUTHENTICATED, WRONG, errno=_NOT_OF_CONNECTION)
+            if name is None
+            else name
+        )
 
     def check(
         self, request: Request, peer: str, now_s: float, by_certificate: bool = False

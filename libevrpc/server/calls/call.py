@@ -18,6 +18,8 @@ These are the combinations:
     returned  the reply is being encoded,    it is released
               or is deferred
 
+A call that is `SetAside` counts as returned, until it ends or `restart` lets it wait again.
+
 A call that is *released* leaves the account of work, gives back its place in a limiter, and drops
 its controller.
 
@@ -115,6 +117,17 @@ class DeferredOutcome(NamedTuple):
     error: RpcError | None
 
 
+class SetAside(Exception):  # noqa: N818 - it is no error
+    """Ends a run before the interceptors, without ending its call; see `keys/gate.py`.
+
+    Args:
+        go_on: called once the thread has left the call. It lets the call finish or `restart`.
+    """
+
+    def __init__(self, go_on: Callable[[], object]) -> None:
+        self.go_on = go_on
+
+
 class CallOwner(Protocol):
     """What a call knows of the server: the `CallTable` of its connection. Thread-safe.
 
@@ -149,6 +162,9 @@ class CallOwner(Protocol):
     def postpone(self, call: Any, /) -> bool:
         """Keep a call until the peer has read more replies; return False if it is to run now."""
 
+    def restart(self, call: ServerCall) -> None:
+        """Run a call again that was set aside, soon. It never blocks, and ends no call at once."""
+
     def fail_connection(self, error: BaseException) -> None:
         """See `TableCore`."""
 
@@ -164,8 +180,11 @@ class CallOwner(Protocol):
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine.send_headers`."""
 
-    def auth_properties(self) -> dict[str, list[bytes]]:
-        """Return gRPC's `auth_context` of the connection."""
+    def proof_of(self, call: ServerCall) -> tuple[tuple[str, ...], bytes]:
+        """Return the names in the certificate of a call's caller, and its token."""
+
+    def auth_properties(self, call: ServerCall) -> dict[str, list[bytes]]:
+        """Return gRPC's `auth_context` of a call's connection."""
 
     def run_callback(self, callback: Callable[[], object]) -> None:
         """Run a program's callback soon, on a thread where it may block."""
@@ -320,7 +339,9 @@ class ServerCall(CallCore):
 
     Attributes:
         failure_replaced: an interceptor has replaced the controller's failure by a response.
-        was_postponed: it has waited for its own caller to read, which is no load of the server.
+        was_postponed: it has waited for its caller to read, or for its key, which is no load.
+        is_forwarded: it has gone to the owner of its key, whose outcome it passes on.
+        visit: its service's `Slots`, its key, slot and fence, while it may hold that key's value.
         expired_at_caller: its caller has reported that its deadline has passed.
         missed_deadline: it has ended because of its deadline.
         abandoned_s: when it was cancelled, if it has no deadline of its caller's; see `due_s`.
@@ -340,6 +361,8 @@ class ServerCall(CallCore):
     failure_replaced = False
     run_over = False
     was_postponed = False
+    is_forwarded = False
+    visit: tuple[Any, Any, int, int] | None = None
     expired_at_caller = False
     missed_deadline = False
     abandoned_s = inf
@@ -355,6 +378,7 @@ class ServerCall(CallCore):
     end_hooks: list[Callable[[], object]] | None = None
     deferred_outcome: DeferredOutcome | None = None
     _deferred_step: Callable[[], object] | None = None
+    _go_on: Callable[[], object] | None = None
 
     @property
     def fast(self) -> bool:
@@ -452,6 +476,9 @@ class ServerCall(CallCore):
         self.note_return()
         if self.owner.abandoned:
             end_child(error)
+        if type(error) is SetAside:
+            self._go_on = error.go_on
+            return False
         if error is None and controller is not None and not self.failure_replaced:
             error = controller.failure
             if error is None and controller._deferred_:
@@ -475,6 +502,9 @@ class ServerCall(CallCore):
             self.leave_interceptors = None
             self.after_deferred(lambda: context.run(leave))
         self.run_over = True
+        if (go_on := self._go_on) is not None:
+            self._go_on = None
+            go_on()
 
     def release(self) -> None:
         """Give back what an ended call holds, unless it is running (rules 1, 2). Thread-safe."""

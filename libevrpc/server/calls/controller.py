@@ -186,7 +186,7 @@ class GrpcioContext:
 
     def auth_context(self) -> dict[str, list[bytes]]:
         """Return the TLS properties of the connection, under the keys that gRPC uses."""
-        return dict(self._call.owner.auth_properties())
+        return dict(self._call.owner.auth_properties(self._call))
 
     def peer_identity_key(self) -> str | None:
         """Return the key of `peer_identities` in `auth_context`, or None without a certificate."""

@@ -97,7 +97,7 @@ def _cause_of(call: ServerCall, error: RpcError, stages_s: Stages) -> Cause | No
 
 def _ends_in_fault(call: ServerCall, error: RpcError, now_s: float) -> bool:
     """Return True if the error with which a call ends counts against the server."""
-    if error.errno == Errno.STOPPING:
+    if error.errno == Errno.STOPPING or call.is_forwarded:
         return False
     if call.was_postponed and (isinstance(error, Interruption) or not call.started_s):
         return False

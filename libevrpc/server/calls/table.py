@@ -28,7 +28,7 @@ from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.engine import EXPIRED, NO_DEADLINE_S, MissingMethod, Outcome
 from libevrpc.protocols.events import Request
-from libevrpc.protocols.prpc.extensions import MOVED_FIELD, idle_field
+from libevrpc.protocols.prpc.extensions import MOVED_FIELD, Forwarded, idle_field
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
@@ -404,6 +404,8 @@ class CallTable(TableCore):
         by_certificate = not isinstance(entry, MissingMethod) and entry.admits_certificates
         token_name = credentials.check(request, self.peer, self.poller.now_s, by_certificate)
         self.update_shortcut()
+        if type(head := request.head) is Forwarded and isinstance(entry, MethodEntry):
+            token_name = credentials.check_forwarded(head, entry.check_forwarder, token_name)
         if isinstance(token_name, RpcError):
             self.refuse(request, token_name)
         elif isinstance(entry, MissingMethod):
@@ -413,7 +415,7 @@ class CallTable(TableCore):
         elif error := self._limit_error(request, entry):  # noqa: SIM114 - one rule after the other
             self.refuse(request, error)
         elif error := host.policy.admit(
-            request, entry, credentials.identities(token_name), self.owner.close
+            request, entry, credentials.identities(token_name, head), self.owner.close
         ):
             self.refuse(request, error)
         else:
@@ -422,7 +424,8 @@ class CallTable(TableCore):
     def _start_if_room(self, request: Request, entry: MethodEntry, token_name: str) -> None:
         """Start a call that may be made, unless its method has too many."""
         host = self.host
-        limiter = entry.limiter  # read once: another thread may turn a `DeadlineLimiter` off
+        # It is read once, since another thread may turn a `DeadlineLimiter` off.
+        limiter = None if entry.keyed else entry.limiter  # The gate applies that at the owner.
         error = None
         may_be_excess = self.poller.now_s < entry.queue.misses.until_s
         if may_be_excess and not host.admits(request, entry, self):
@@ -586,15 +589,19 @@ class CallTable(TableCore):
 
     def identities(self, call: ServerCall) -> tuple[str, ...]:
         """See `CallOwner`."""
-        return self.credentials.identities(call.token_name)
+        return self.credentials.identities(call.token_name, call.request.head)
+
+    def proof_of(self, call: ServerCall) -> tuple[tuple[str, ...], bytes]:
+        """See `CallOwner`."""
+        return self.credentials.proof_of(call.request)
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `CallOwner`."""
         return self.owner.send_headers(request, fields, compress_type)
 
-    def auth_properties(self) -> dict[str, list[bytes]]:
+    def auth_properties(self, call: ServerCall) -> dict[str, list[bytes]]:
         """See `CallOwner`."""
-        return self.credentials.properties()
+        return self.credentials.properties_for(call.request.head)
 
     def run_callback(self, callback: Callable[[], object]) -> None:
         """See `CallOwner`."""
@@ -657,7 +664,7 @@ class CallTable(TableCore):
             self.postponed = None
         policy = self.host.policy
         for call in postponed.take_all() if postponed else ():
-            if (limiter := call.entry.limiter) is not None:
+            if (limiter := call.entry.limiter) is not None and not call.entry.keyed:
                 if error := policy.acquire(limiter, call.entry, call.request):
                     self.finish(call, error)
                     call.after_run(None)
@@ -665,6 +672,18 @@ class CallTable(TableCore):
                 call.on_release = partial(policy.release, limiter)
             if call.request.oneway:
                 self._renew_deadline(call)
+            self.host.executors.start(call)
+
+    def restart(self, call: ServerCall) -> None:
+        """See `CallOwner`. Thread-safe."""
+        self.host.loop.post(partial(self._restart, call))
+
+    def _restart(self, call: ServerCall) -> None:
+        call.started_s = call.returned_s = 0.0  # before `in_flight` is read, as in rule 2 of calls
+        call.run_over = False
+        if call.ended:
+            call.release()
+        else:
             self.host.executors.start(call)
 
     def _renew_deadline(self, call: ServerCall) -> None:

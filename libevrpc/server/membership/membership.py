@@ -12,6 +12,7 @@ from libevrpc.errors import ConfigError
 from libevrpc.gen.internal_pb2 import SteerRequest
 from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.listener import is_loopback
+from libevrpc.registry.announcement import SlotOwner
 from libevrpc.server.calls.call import running_call
 from libevrpc.server.membership.readiness import NOT_REGISTERED, Readiness, ReadyCheck
 from libevrpc.server.membership.registration import NewDigests, Registration, Standing
@@ -28,6 +29,7 @@ class Membership:
 
     Attributes:
         steering: carries out the commands of operators.
+        owners: returns the services whose slots the centers assign.
 
     Raises:
         ConfigError: `ready_needs_registry` is set without a registry.
@@ -52,6 +54,8 @@ class Membership:
         self._state = state
         self._ports = ports
         self._watch = watch
+        self.owners: Callable[[], tuple[SlotOwner, ...]] = tuple
+        self._gives_up_keys = False
         self._offers: Mapping[str, Offer] = {}
         self._removed: set[str] = set()
         # Children get only the values that `announce` has changed: a spawned one reads its own.
@@ -103,6 +107,11 @@ class Membership:
                 self._registration.start(self._offers, self.standing())
         self._readiness.start(self._server.settings.ready_check_s, wait_for)
 
+    def give_up_keys(self) -> None:
+        """Stay in the map only as a holder of slots, until `leave`."""
+        self._gives_up_keys = True
+        self.announce()
+
     def leave(self) -> None:
         """End the readiness checks, and withdraw the server from its registries."""
         self._readiness.stop()
@@ -115,6 +124,11 @@ class Membership:
         self.steering.after_fork()
 
     # -- the present standing -----------------------------------------------------------
+
+    @property
+    def address(self) -> str:
+        """The address under which this process registers; empty without a registry."""
+        return "" if self._registration is None else self._registration.address
 
     @property
     def is_registered(self) -> bool:
@@ -136,8 +150,8 @@ class Membership:
         """Return how the server offers its services at present."""
         overrides = self.steering.overrides
         settings = overrides.over(self._server.settings)
-        is_ready = self._readiness.ready and not self._watch.failure
-        return Standing(settings, overrides.drained, is_ready, self.awaits_registry)
+        is_ready = self._readiness.ready and not (self._watch.failure or self._gives_up_keys)
+        return Standing(settings, overrides.drained, is_ready, self.awaits_registry, self.owners())
 
     def why_not_ready(self) -> str:
         """Return why readiness probes fail, or an empty string if they pass."""

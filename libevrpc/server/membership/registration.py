@@ -14,7 +14,7 @@ from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.net.resolver import resolve
-from libevrpc.registry.announcement import Announcement, LoadSample
+from libevrpc.registry.announcement import Announcement, LoadSample, SlotOwner
 from libevrpc.registry.base import Registrar, open_registrar
 from libevrpc.registry.targets import Target, parse_targets
 from libevrpc.server.monitoring.statistics import LoadSampler, ServerStatistics
@@ -52,12 +52,14 @@ class Standing:
         drained: by an operator.
         ready: as the application says.
         awaits_registry: see `Membership.awaits_registry`. The announcement does not depend on it.
+        owners: see `Announcement`.
     """
 
     settings: ServerSettings
     drained: bool = False
     ready: bool = True
     awaits_registry: bool = False
+    owners: tuple[SlotOwner, ...] = ()
 
 
 class Registration:
@@ -89,7 +91,7 @@ class Registration:
         address = settings.advertise or listen_address
         loopback = loopback and not settings.advertise
         for each in targets:
-            self._address = advertised_address(address, each, loopback=loopback)
+            self.address = advertised_address(address, each, loopback=loopback)
         self._registrars = [open_registrar(each, settings) for each in targets]
         self._statistics = statistics
         self._tags: tuple[str, ...] = ()
@@ -151,7 +153,7 @@ class Registration:
             weight = round(min(_WEIGHT_MAX, max(_WEIGHT_MIN, weight * odds)), 3)
             tags += (share_tag(settings.share_percent / settings.processes),)
         return Announcement(
-            self._address,
+            self.address,
             tuple(sorted(offers)),
             weight,
             tags,
@@ -159,6 +161,7 @@ class Registration:
             methods=tuple(sorted(_methods_of(offers))),
             drained=standing.drained,
             ready=standing.ready,
+            owners=standing.owners,
         )
 
 

@@ -54,6 +54,10 @@ class MethodEntry:
         declared_kinds: the classes of those exceptions.
         is_async, streams: the kind of its handler.
         batcher: the `Batcher` of a handler that is batched.
+        keyed: its service declares a key, so `around` begins with the gate of `keys/gate.py`.
+        check_forwarder: takes a forwarded request's head and the names in its peer's certificate,
+            and returns why it is refused. None: the method takes no forwarded calls.
+        decode_result: of a typed method: reads a result in a content type.
         callers: identities that may call it; None: all.
         limiter: of its calls at once.
         deadline_limiter: of an async method without a rule; it is the `limiter` while it watches.
@@ -80,10 +84,12 @@ class MethodEntry:
         "callers",
         "calls",
         "calls_lock",
+        "check_forwarder",
         "deadline_limiter",
         "declared",
         "declared_kinds",
         "decode",
+        "decode_result",
         "dependencies",
         "doc",
         "encode",
@@ -92,6 +98,7 @@ class MethodEntry:
         "inline",
         "internal",
         "is_async",
+        "keyed",
         "latency",
         "limiter",
         "method",
@@ -138,6 +145,9 @@ class MethodEntry:
         self.declared_kinds: tuple[type, ...] = ()
         self.batcher = batcher
         self.doc = doc
+        self.keyed = False
+        self.check_forwarder: Callable[[Any, tuple[str, ...]], RpcError | None] | None = None
+        self.decode_result: Callable[[bytes, int], Any] | None = None
         self.callers: frozenset[str] | None = None
         self.limiter: Limiter | None = None
         self.deadline_limiter: DeadlineLimiter | None = None

@@ -61,6 +61,7 @@ def typed_service(
         except TypeError as exc:
             declared = f"{name}.{key}{method.shown_signature()}"
             raise UsageError(f"{kind}.{key} does not fit {declared}: {exc}") from None
+        entry.decode_result = method.result.decode
         entry.declared = errors.sent
         entry.declared_kinds = tuple(errors.by_class)
         entries.append(entry)

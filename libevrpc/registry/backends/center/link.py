@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from libevrpc.config.server_settings import ServerSettings
 
 SERVICE = center_pb2.DESCRIPTOR.services_by_name["Center"].full_name
-CALLS_MAX = 64
+CALLS_MAX = 256
 UNSENT_BYTES_MAX = 1 << 20
 CHANNELS_MAX = 64
 """Centers with an open connection; beyond that the least recently used one is closed."""

@@ -37,6 +37,7 @@ from libevrpc.registry.targets import Target
 if TYPE_CHECKING:
     from libevrpc.config.server_settings import ServerSettings
     from libevrpc.registry.announcement import Announcement, LoadSample
+    from libevrpc.registry.backends.center.owners import Owners
 
 
 class CenterRegistrar(CenterThread):
@@ -55,8 +56,10 @@ class CenterRegistrar(CenterThread):
         self._announcement: Announcement | None = None
         self._sample: Callable[[], LoadSample] | None = None
         self._reporter: Reporter | None = None
+        self._owners: Owners | None = None
         self._file: StateFile | None = None
         self._left = threading.Event()
+        self._has_left = False
         self._goodbye_accepted = False
         self.was_accepted = self.was_listed = False
 
@@ -82,9 +85,9 @@ class CenterRegistrar(CenterThread):
         """See `Registrar.update`: an additional report is sent at once."""
 
         def change() -> None:
-            assert self._reporter is not None
             self._announcement = announcement
-            self._send_report(self._reporter.centers.current, lambda response, error: None)
+            self._follow_owners()
+            self._report_now()
 
         self.post(change)
 
@@ -93,6 +96,7 @@ class CenterRegistrar(CenterThread):
 
         def leave() -> None:
             assert self._reporter is not None
+            self._has_left = True
             self._do(self._reporter.goodbye(monotonic_s()))
 
         if self.post(leave):
@@ -111,12 +115,32 @@ class CenterRegistrar(CenterThread):
     def start_machine(self) -> None:
         """See `CenterThread`."""
         assert self._reporter is not None
+        self._follow_owners()
         self._do(self._reporter.start(monotonic_s()))
+
+    def _follow_owners(self) -> None:
+        announced, link, reporter = self._announcement, self.link, self._reporter
+        assert announced is not None
+        if announced.owners and self._owners is None and link and reporter:
+            from libevrpc.registry.backends.center.owners import Owners
+
+            self._owners = Owners(link, reporter, self.timeouts.answer_s, self._report_claims)
+        if self._owners is not None:
+            self._owners.follow(announced)
+
+    def _report_claims(self) -> None:
+        if not self._has_left:
+            self._report_now()
+
+    def _report_now(self) -> None:
+        assert self._reporter is not None
+        self._send_report(self._reporter.centers.current, lambda response, error: None)
 
     def deadline_s(self) -> float:
         """See `CenterThread`."""
         assert self._reporter is not None
-        return self._reporter.next_deadline_s()
+        due_s = self._reporter.next_deadline_s()
+        return due_s if self._owners is None else min(due_s, self._owners.deadline_s())
 
     def tick(self) -> None:
         """See `CenterThread`."""
@@ -173,6 +197,8 @@ class CenterRegistrar(CenterThread):
                     log.info("%s", one_line(text))
                 case _:
                     assert_never(action)
+        if self._owners is not None:  # The reports may go to another center now.
+            self._owners.tick()
 
     def _ask(
         self,
@@ -210,13 +236,14 @@ class CenterRegistrar(CenterThread):
         assert self._reporter is not None
         announced = self._announcement
         load = self._sample()
-        services: tuple[str, ...] = announced.services
+        services = announced.services if announced.ready else ()
         tags = tags_with_limit(announced.tags, announced.limit)
+        if self._owners is not None:
+            services, claims = self._owners.announced(services, self._room_beside(tags))
+            tags += claims
         if not announced.ready:  # no client finds it, and operators still do
-            tags += _withheld(
-                services, NAMES_BYTES_MAX - len("".join((self._session, *tags)).encode())
-            )
-            services = ()
+            withheld = [each for each in announced.services if each not in services]
+            tags += _withheld(withheld, self._room_beside((*services, *tags)))
         rates = (load.service_rates.get(each, (0.0, 0.0)) for each in services)
         request = center_pb2.ReportRequest(
             address=announced.address,
@@ -257,6 +284,10 @@ class CenterRegistrar(CenterThread):
         self.link.ask(
             center, "Report", request, center_pb2.ReportResponse, self.timeouts.answer_s, confirm
         )
+
+    def _room_beside(self, names: Sequence[str]) -> int:
+        """Return how many bytes of further names a report can have."""
+        return NAMES_BYTES_MAX - len("".join((self._session, *names)).encode())
 
 
 def _withheld(services: Sequence[str], room: int) -> tuple[str, ...]:

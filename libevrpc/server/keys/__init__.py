@@ -1,0 +1,15 @@
+"""Services with a declared key: which calls run here, their state, and its hand-over.
+
+Only a server with such a service imports this package. One call takes these steps:
+
+1. `gate.py` finds the key in the decoded request, before the interceptors. If this server serves
+   the key's slot, the call *visits* that slot until its handler is done.
+2. Otherwise the call leaves its thread. `detours.py` lets it wait, starts it again, or passes it
+   to `forwarding.py`, which sends it to the owner.
+3. The handler holds the key's value in a `PerKey` (`per_key.py`). `values.py` loads, saves and
+   evicts values, on the threads of `jobs.py`.
+
+`libevrpc/cluster/ownership.py` decides which slots the server serves. `service.py` drives these
+rules, and `handover.py` releases the slots that they close. `keys.py` has all such services of a
+server. One lock, `Slots.lock`, guards all state of a service. No code of the program runs under it.
+"""

@@ -1,0 +1,222 @@
+"""Sends a call to the owner of its key over PRPC, and checks whom a forwarded call is from.
+
+The request and the reply stay encoded as the caller has them. The caller's token is passed on,
+and checked again. The names in its certificate cannot be checked again, so the owner believes
+them only from a peer whose certificate has all names of its own.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from libevrpc.channel.channel import Channel
+from libevrpc.channel.interface import ClientConnection, ConnectionOptions
+from libevrpc.channel.pending import ClientCall
+from libevrpc.clock import monotonic_s
+from libevrpc.config.credentials import ShownToken
+from libevrpc.config.derived import tls_mode
+from libevrpc.config.server_settings import ServerSettings
+from libevrpc.encoding.compress import decompress
+from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.native import Lock
+from libevrpc.net.addresses import parse_endpoint
+from libevrpc.net.background_loop import acquire_loop, release_loop
+from libevrpc.net.dialer import DialOptions
+from libevrpc.protocols.engine import NOT_SERVED_MARK, ObjectShape
+from libevrpc.protocols.events import UNARY, MessageLimits, Reply, Streams
+from libevrpc.protocols.prpc.codec import STATUS_FIELD, encode_request
+from libevrpc.protocols.prpc.extensions import FORWARDED_FIELD, Forwarded, forwarded_field
+from libevrpc.server.calls.call import ServerCall
+
+_DIAL_S = 1.0
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class _Relay:
+    """Stands in for a method before the caller's engine, and passes bodies on undecoded."""
+
+    service: str
+    method: str
+    shape: ObjectShape | None
+    payload: bytes = b""
+    content_type: int = 0
+    streams: Streams = UNARY
+    admits_certificates: bool = False
+
+    def decode(self, payload: bytes, content_type: int) -> Any:
+        self.payload = payload
+        self.content_type = content_type
+        return [], {}
+
+    def encode(self, body: bytes, content_type: int) -> bytes:
+        return body
+
+
+class Forwarder:
+    """Has the connections of one service to its other servers. Thread-safe.
+
+    Args:
+        address: under which this server is registered.
+
+    Attributes:
+        own_names: those in this server's certificate.
+
+    Raises:
+        ConfigError: a file for TLS cannot be used.
+    """
+
+    def __init__(self, settings: ServerSettings, address: str) -> None:
+        self.own_names: tuple[str, ...] = ()
+        secure = None
+        if tls_mode(settings) != "off":
+            from libevrpc.net.tls import ClientTls, own_names  # loads OpenSSL
+
+            self.own_names, name = own_names(settings, parse_endpoint(address).host)
+            secure = ClientTls(settings, name=name)
+        self._limits = MessageLimits(
+            settings.body_bytes_max, settings.header_bytes_max, settings.inflated_bytes_max
+        )
+        self._options = ConnectionOptions(
+            self._limits,
+            settings.calls_per_connection_max,
+            settings.unsent_bytes_max,
+            read_token=ShownToken(settings.token_file) if settings.token_file else None,
+        )
+        self._times = DialOptions(_DIAL_S, _DIAL_S, secure=secure)
+        self._lock = Lock()
+        self._channels: dict[str, Channel] = {}
+        self._retired: list[Channel] = []
+        self._loop = acquire_loop()
+        self._is_closed = False
+
+    def forward(
+        self, call: ServerCall, address: str, fence: int, on_returned: Callable[[str], object]
+    ) -> None:
+        """Send a call and finish it, or pass the reason to `on_returned` if it has not run."""
+        entry, request = call.entry, call.request
+        relay = _Relay(entry.service, entry.method, entry.shape)
+        call.is_forwarded = True
+        try:
+            request.engine.decode(relay, request)
+            head = request.head
+            reply_type = (
+                head.reply_type
+                if type(head) is Forwarded
+                else request.engine.reply_type(entry, request)
+            )
+            caller = call.owner.proof_of(call)
+            field = forwarded_field(fence, reply_type or relay.content_type, *caller)
+            connection = self._connection(address)
+            on_done = partial(self._on_done, call, relay, on_returned)
+            sent = ClientCall(connection.next_id(), call.deadline_s, on_done, stays=True)
+            frame = encode_request(
+                entry.service,
+                entry.method,
+                sent.correlation_id,
+                relay.payload,
+                timeout_ms=max(1, math.ceil((call.deadline_s - monotonic_s()) * 1000.0)),
+                content_type=relay.content_type,
+                attachment=request.attachment,
+                log_id=request.log_id,
+                user_fields={**(request.user_fields or {}), FORWARDED_FIELD: field},
+            )
+        except Exception as exc:  # noqa: BLE001 - it is logged, or sent to the caller
+            call.owner.finish(call, call.error_of(exc, None, in_reply=False))
+            return
+        connection.start(sent, frame)
+        call.on_cancel = lambda _: connection.cancel(sent)  # before `cancelled` is read
+        if call.cancelled:
+            connection.cancel(sent)
+
+    def _connection(self, address: str) -> ClientConnection:
+        with self._lock:
+            if self._is_closed:
+                raise RpcError(StatusCode.UNAVAILABLE, "the server has stopped")
+            channel = self._channels.get(address)
+            if channel is None:
+                channel = Channel(parse_endpoint(address), self._loop, self._options, self._times)
+                self._channels[address] = channel
+        return channel.connection()
+
+    def _on_done(
+        self,
+        call: ServerCall,
+        relay: _Relay,
+        on_returned: Callable[[str], object],
+        sent: ClientCall,
+    ) -> None:
+        call.on_cancel = None
+        reply, failure = sent.reply, sent.failure
+        if failure is not None and not failure.sent:
+            call.is_forwarded = False
+            on_returned(failure.text)
+        elif failure is not None or reply is None:
+            text = f"the key's owner has not answered: {failure.text if failure else ''}"
+            is_late = failure is not None and failure.errno == Errno.TIMED_OUT
+            code = StatusCode.DEADLINE_EXCEEDED if is_late else StatusCode.UNAVAILABLE
+            call.owner.finish(call, RpcError(code, text))
+        elif not reply.error_code:
+            self._answer(call, relay, reply)
+        elif _is_returned(reply):
+            call.is_forwarded = False
+            on_returned(reply.error_text)
+        else:
+            error = RpcError.from_errno(reply.error_code, reply.error_text, reply.user_fields)
+            error.details = {
+                key: text for key, text in error.details.items() if key != STATUS_FIELD
+            }
+            call.owner.finish(call, error)
+
+    def _answer(self, call: ServerCall, relay: _Relay, reply: Reply) -> None:
+        """Pass the owner's result to the caller, with all that the handler has added to it."""
+        controller = None
+        result: Any = reply.payload
+        callee: Any = relay
+        try:
+            if reply.user_fields or reply.attachment or reply.compress_type:
+                controller = call.new_controller()
+                controller.response_fields.update(reply.user_fields or {})
+                controller.response_attachment = reply.attachment
+                controller.compress_type = reply.compress_type
+                result = decompress(reply.compress_type, result, self._limits.inflated_bytes_max)
+            if call.request.engine.encodes_values and call.entry.decode_result is not None:
+                result = call.entry.decode_result(result, relay.content_type)
+                callee = call.entry
+        except Exception as exc:  # noqa: BLE001 - it is logged
+            call.owner.finish(call, call.error_of(exc, None, in_reply=True))
+        else:
+            call.owner.finish(call, call.outcome_of(result, controller, callee))
+
+    def keep_only(self, addresses: Collection[str]) -> None:
+        """Let the connections to all other servers end with their last call."""
+        with self._lock:
+            gone = [self._channels.pop(each) for each in self._channels.keys() - addresses]
+            self._retired = [each for each in self._retired if not each.ended] + gone
+        for channel in gone:
+            channel.retire()
+
+    def close(self) -> None:
+        """End all connections. Once."""
+        with self._lock:
+            self._is_closed = True
+        for channel in (*self._channels.values(), *self._retired):
+            channel.close("the server has stopped")
+        release_loop()
+
+    def refusal(self, head: Forwarded, peer_names: tuple[str, ...]) -> RpcError | None:
+        """Return the error for a peer that may not pass on the names of another certificate."""
+        if head.names == peer_names or (self.own_names and {*self.own_names} <= {*peer_names}):
+            return None
+        text = f"only a server with this one's identity may forward calls of {head.service}"
+        advice = "the certificates of all its servers need the same names"
+        return RpcError(StatusCode.PERMISSION_DENIED, f"{text}; {advice}")
+
+
+def _is_returned(reply: Reply) -> bool:
+    """Return True if a server that stops, or has lost the service, has refused the call."""
+    lacks_service = reply.payload == NOT_SERVED_MARK and reply.error_text.startswith("no service")
+    return lacks_service or reply.error_code == Errno.STOPPING

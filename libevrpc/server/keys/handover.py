@@ -1,0 +1,139 @@
+"""`Handover`: empties the slots that a server serves no longer, and then releases them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection, Iterable
+
+from libevrpc.clock import monotonic_s
+from libevrpc.errors import RpcError, StatusCode
+from libevrpc.net.serial_thread import SerialThread
+from libevrpc.observe.failures import get_logger
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.endings import Interruption
+from libevrpc.server.keys.gate import end_visit
+from libevrpc.server.keys.values import SAVE_AGAIN_S, Entry, Slots
+
+log = get_logger(__name__)
+
+LOOK_S = 0.005
+"""How often closed slots are looked at. So no call has to announce its end."""
+
+SAVE_PATIENCE_S = 5.0
+"""A save gets this long even after `drain_s`, since it may only begin then."""
+
+_KEYS_LOGGED = 5
+
+
+class Handover:
+    """Waits for the calls of closed slots, and saves their values.
+
+    After `drain_s` it ends the remaining calls, and abandons the values that are held or cannot be
+    saved. Values that only wait for a thread are still saved, as long as the saves make progress.
+
+    Args:
+        drain_s: the setting, which a stop replaces by its own.
+        unfinished: returns all calls of the server.
+        release: takes the set of slots that are done, under the lock.
+
+    Attributes:
+        closed: when each slot was closed that is not done yet.
+    """
+
+    def __init__(
+        self,
+        slots: Slots,
+        drain_s: float,
+        unfinished: Callable[[], Iterable[ServerCall]],
+        release: Callable[[int], object],
+    ) -> None:
+        self.closed: dict[int, float] = {}
+        self.drain_s = drain_s
+        self._slots = slots
+        self._unfinished = unfinished
+        self._release = release
+        self._thread = SerialThread("libevrpc-handover")
+
+    def begin(self, slots: Iterable[int]) -> None:
+        """Take over slots whose fences are 0 by now. Under the lock."""
+        self.closed.update(dict.fromkeys(slots, monotonic_s()))
+
+    def go_on(self) -> None:
+        """Make sure that the thread works on the closed slots. Not under the lock."""
+        if self.closed:
+            self._thread.run(self._work, waiting_max=1)
+
+    def drop_all(self, reason: str) -> Callable[[], None]:
+        """Forget all values unsaved, under the lock; return what ends the calls, outside of it."""
+        self.closed.clear()
+        calls = self._cut_off(range(len(self._slots.visits)))
+        entries = [entry for each in self._slots.entries.values() for entry in each]
+        self._forget(entries, reason)
+        return lambda: self._report(calls, entries, reason)
+
+    def _work(self) -> None:
+        reason = "its hand-over has taken longer than drain_s"
+        while self.closed:
+            with self._slots.lock:
+                now_s = monotonic_s()
+                late = {slot for slot, at_s in self.closed.items() if now_s >= at_s + self.drain_s}
+                calls = self._cut_off({slot for slot in late if self._slots.visits[slot]})
+                lost = self._save_idle(late, now_s)
+                self._forget(lost, reason)
+                entries, visits = self._slots.entries, self._slots.visits
+                done = [slot for slot in self.closed if not (slot in entries or visits[slot])]
+            self._report(calls, lost, reason)  # first: a stop ends as soon as all is released
+            with self._slots.lock:
+                if done := [slot for slot in done if self.closed.pop(slot, None) is not None]:
+                    self._release(sum(1 << slot for slot in done))
+            if self.closed:
+                threading.Event().wait(LOOK_S)
+
+    def _save_idle(self, late: Collection[int], now_s: float) -> list[Entry]:
+        """Begin the saves of the slots without calls; return the values to abandon."""
+        lost = []
+        for slot, closed_s in self.closed.items():
+            for entry in (
+                () if self._slots.visits[slot] else list(self._slots.entries.get(slot, ()))
+            ):
+                if entry.saving:
+                    since_s = entry.save_began_s or self._slots.saves.moved_s
+                    is_stuck = now_s >= since_s + SAVE_PATIENCE_S
+                elif entry.holders or entry.busy:
+                    is_stuck = True
+                else:
+                    is_stuck = entry.failed_s > closed_s
+                    may_try = slot not in late and now_s >= entry.failed_s + SAVE_AGAIN_S
+                    if may_try or not is_stuck:
+                        entry.values.save(entry)
+                if is_stuck and slot in late:
+                    lost.append(entry)
+        return lost
+
+    def _cut_off(self, slots: Collection[int]) -> list[ServerCall]:
+        """End the visits of these slots, and return their calls."""
+        calls = [
+            call
+            for call in (self._unfinished() if slots else ())
+            if (visit := call.visit) is not None and visit[0] is self._slots and visit[2] in slots
+        ]
+        for call in calls:
+            end_visit(call)
+        return calls
+
+    def _error(self, kind: type[RpcError], reason: str) -> RpcError:
+        return kind(StatusCode.UNAVAILABLE, f"{self._slots.name} has lost the key: {reason}")
+
+    def _forget(self, entries: list[Entry], reason: str) -> None:
+        for entry in entries:
+            entry.values.forget(entry, self._error(RpcError, reason))
+
+    def _report(self, calls: list[ServerCall], entries: list[Entry], reason: str) -> None:
+        """End the calls that were cut off, and log what is lost."""
+        for call in calls:
+            call.owner.finish(call, self._error(Interruption, reason))
+        if calls or entries:
+            keys = ", ".join(f"{each.key!r:.100}" for each in entries[:_KEYS_LOGGED])
+            text = "keys are abandoned without a save service=%s keys=%d calls=%d: %s%s"
+            shown = f"; among them: {keys}" if keys else ""
+            log.warning(text, self._slots.name, len(entries), len(calls), reason, shown)

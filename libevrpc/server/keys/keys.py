@@ -1,0 +1,221 @@
+"""`Keys`: all services with a declared key of one server, from their checks to their stop."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from dataclasses import dataclass
+from math import inf
+from typing import Any
+
+from libevrpc.call.keys import DeclaredKey
+from libevrpc.clock import monotonic_s
+from libevrpc.config.derived import tls_mode
+from libevrpc.config.server_settings import ServerSettings
+from libevrpc.errors import ConfigError, UsageError
+from libevrpc.registry.targets import parse_targets
+from libevrpc.server.calls.call import running_call
+from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.keys.gate import end_visit
+from libevrpc.server.keys.handover import LOOK_S
+from libevrpc.server.keys.per_key import SAVE_WITH_SPILL, PerKey
+from libevrpc.server.keys.service import KeyedService, unowned_text
+from libevrpc.server.services.methods import MethodEntry
+from libevrpc.server.waiting import InterruptibleEvent
+
+SERVICES_MAX = 32
+"""Most such services of a server. Each has a request open at a center, and a tag in each report."""
+
+LEADER_S = 3.0
+"""How long a server that gives up its slots waits for the leader to move them. An election takes
+less. After that it saves all the same, since it is still their owner."""
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class _Served:
+    """A service with what its start needs; `has_state` if its object shows a `PerKey`."""
+
+    service: KeyedService
+    entries: list[MethodEntry]
+    has_state: bool
+    is_removed: bool = False
+
+
+class Keys:
+    """Adds, starts and ends the services. The server's lock or its stop orders the calls.
+
+    Args:
+        wait_for: see `Slots`.
+    """
+
+    def __init__(
+        self,
+        settings: ServerSettings,
+        policy: CallPolicy,
+        wait_for: Callable[[Awaitable[object]], object],
+    ) -> None:
+        self._settings = settings
+        self._policy = policy
+        self._wait_for = wait_for
+        self._served: dict[str, _Served] = {}  # replaced, never changed
+        self._address: str | None = None  # set at the start
+
+    def owners(self) -> tuple[KeyedService, ...]:
+        """Return the services whose slots the centers assign. Thread-safe."""
+        return tuple(each for each in self._services() if each.owner is not None)
+
+    def count_unfinished(self, is_drained: bool) -> int:
+        """Count the services with slots that should be elsewhere, and are not. Thread-safe."""
+        return sum(
+            bool(each.handover.closed or (is_drained and each.owner and each.owner.is_serving))
+            for each in self._services()
+        )
+
+    def _services(self) -> list[KeyedService]:
+        return [each.service for each in self._served.values()]
+
+    # -- adding and starting ------------------------------------------------------------
+
+    def add(self, target: object, key: DeclaredKey, entries: list[MethodEntry]) -> None:
+        """Put a gate in front of a service's methods, which have their interceptors already.
+
+        Raises:
+            UsageError: the service has a feature that cannot work with a key.
+            ConfigError: the server has started, and `check` fails.
+        """
+        name = entries[0].service
+        self._forget_removed(name)
+        if len(self._served) >= SERVICES_MAX:
+            raise UsageError(f"{name}: a server has at most {SERVICES_MAX} services with a key")
+        states = [each for each in getattr(target, "__dict__", {}).values() if type(each) is PerKey]
+        _check_features(key, entries, states)
+        service = KeyedService(name, key, self._settings, self._policy, self._wait_for)
+        served = _Served(service, entries, bool(states))
+        if self._address is not None:
+            self._check(served)
+            self._start(served, self._address)
+        for entry in entries:
+            if entry.batcher is None:
+                service.gate.surround(entry)
+        self._served = {**self._served, name: served}
+
+    def _forget_removed(self, name: str) -> None:
+        """Close the removed services that are done; raise UsageError if `name` is not done."""
+        for served in list(self._served.values()):
+            service = served.service
+            if served.is_removed and not service.handover.closed:
+                self._served = {k: v for k, v in self._served.items() if v is not served}
+                service.close()
+        if name in self._served:
+            raise UsageError(f"service {name!r} is still saving its keys; add it again later")
+
+    def check(self) -> None:
+        """Raise ConfigError if the server's settings would break the promise of a service."""
+        for served in self._served.values():
+            self._check(served)
+
+    def _check(self, served: _Served) -> None:
+        settings, name = self._settings, served.service.name
+        if served.service.slots.spill or served.is_removed:
+            return
+        if reason := self._why_unowned():
+            if served.has_state:
+                raise ConfigError(f"{unowned_text(name, reason)}, or declare spill=True")
+        elif settings.registry and tls_mode(settings) != "off" and not settings.tls_cert_file:
+            text = f"the servers of {name} forward calls to each other, and an ssl_context cannot"
+            raise ConfigError(f"{text} dial: set tls_cert_file, tls_key_file and tls_ca_file")
+
+    def _why_unowned(self) -> str:
+        """Return why the server can be the only owner of no key; empty if it can."""
+        settings = self._settings
+        if not settings.registry:
+            text = "several processes need centers to share the keys; set registry = center://..."
+            return text if settings.processes > 1 else ""
+        if sum(each.scheme == "center" for each in parse_targets(settings.registry)) != 1:
+            return "only centers assign keys; name one cluster of them in the setting registry"
+        return ""
+
+    def start(self, address: str) -> None:
+        """Begin to serve; `address` is the registered one, and empty without a registry."""
+        self.check()  # A parent process may not know the services of its children.
+        self._address = address
+        for served in self._served.values():
+            if not served.is_removed:
+                self._start(served, address)
+
+    def _start(self, served: _Served, address: str) -> None:
+        service = served.service
+        if (reason := self._why_unowned()) or service.slots.spill:
+            service.start_unowned(reason)
+        elif not address:
+            service.start_alone()
+        else:
+            forwarder = service.start_with_centers(address)
+            for entry in served.entries:
+                entry.check_forwarder = forwarder.refusal
+
+    # -- ending -------------------------------------------------------------------------
+
+    def remove(self, name: str, may_wait: bool) -> None:
+        """Hand over the keys of a service that is no longer announced, if it has any."""
+        if (served := self._served.get(name)) is not None and not served.is_removed:
+            if may_wait:
+                self._hand_over([served.service], self._settings.drain_s, InterruptibleEvent())
+            served.service.quit()
+            served.is_removed = True
+
+    def hand_over(self, drain_s: float, hurry: InterruptibleEvent) -> None:
+        """Give up the slots that centers have assigned. The server no longer wants them."""
+        self._hand_over(self.owners(), drain_s, hurry, self._policy.stop_notice.set)
+
+    def refuse_waiting(self) -> None:
+        """Refuse the calls that wait for an owner: the server has left the centers."""
+        for service in self.owners():
+            service.detours.finish(0.0)
+
+    def close(self, drain_s: float, hurry: InterruptibleEvent) -> None:
+        """Save the remaining values after the last call, and end all threads."""
+        services = self._services()
+        self._hand_over(services, drain_s, hurry)
+        self._served = {}
+        for service in services:
+            service.close()
+
+    def _hand_over(
+        self,
+        services: Collection[KeyedService],
+        drain_s: float,
+        hurry: InterruptibleEvent,
+        once_moved: Callable[[], object] = bool,
+    ) -> None:
+        began_s = monotonic_s()
+        own_call = running_call()  # A handler that stops the server is not waited for.
+        for service in services:
+            service.handover.drain_s = drain_s
+            if own_call is not None and own_call.visit and own_call.visit[0] is service.slots:
+                with service.slots.lock:
+                    end_visit(own_call)
+        until_s = began_s + min(drain_s, LEADER_S)
+        _wait_while(lambda: any(each.awaits_leader for each in services), until_s, hurry)
+        once_moved()
+        for service in services:
+            service.quit()
+        _wait_while(lambda: any(each.handover.closed for each in services), inf, hurry)
+
+
+def _wait_while(condition: Callable[[], bool], until_s: float, hurry: InterruptibleEvent) -> None:
+    while condition() and monotonic_s() < until_s and not hurry.wait(LOOK_S):
+        pass
+
+
+def _check_features(
+    key: DeclaredKey, entries: Iterable[MethodEntry], states: Iterable[PerKey[Any, Any]]
+) -> None:
+    """Raise UsageError for what cannot work together with a key."""
+    for entry in entries:
+        if entry.inline:
+            raise UsageError(f"{entry.label} may wait for its key, so it cannot be inline")
+        if entry.batcher is not None and not key.spill:
+            text = f"{entry.label} cannot be batched: a batch has several keys, each with its owner"
+            raise UsageError(f"{text}; remove @batched, or declare spill=True")
+        if key.spill and any(each._save_ is not None for each in states):
+            raise UsageError(SAVE_WITH_SPILL % entry.service)

@@ -1,0 +1,219 @@
+"""`PerKey`: the state that a service keeps in memory for each of its keys."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from threading import get_ident
+from typing import Any, Generic, TypeVar, overload
+
+from libevrpc.call.scope import current_scope
+from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.keys.values import UNOWNED, Entry, Slots, Values
+
+Key = TypeVar("Key")
+Value = TypeVar("Value")
+
+_OUTSIDE = (
+    "hold() is for a handler of a service that declares its key, while it serves its call; in a"
+    " test, call the service through libevrpc.testing.serve"
+)
+SAVE_WITH_SPILL = "%s may spill, so several servers can have one key: its PerKey cannot have a save"
+
+
+class PerKey(Generic[Key, Value]):
+    """Keeps a value for each key of a service, at the one server that owns the key.
+
+    Make it in the constructor of a service that declares its key, and use `hold` in the handlers.
+    `load` and `save` may be plain or async, and run outside of any call. See docs/howto/keys.md.
+
+    Args:
+        load: takes a key and its fence, and returns the value. It runs once, however many calls
+            wait. If it raises an exception, those calls fail with it, and the next one loads again.
+        save: takes a key and its value, when the key moves, is evicted, or the server stops. If it
+            raises an exception, the value is kept, and saved again later.
+        size_max: how many values are kept. The least recently held ones are evicted.
+
+    Raises:
+        UsageError: an argument is invalid.
+    """
+
+    @overload
+    def __init__(
+        self,
+        load: Callable[[Key, int], Awaitable[Value]],
+        save: Callable[[Key, Value], object] | None = None,
+        *,
+        size_max: int = 10_000,
+    ) -> None: ...
+    @overload
+    def __init__(
+        self,
+        load: Callable[[Key, int], Value],
+        save: Callable[[Key, Value], object] | None = None,
+        *,
+        size_max: int = 10_000,
+    ) -> None: ...
+    def __init__(self, load: Any, save: Any = None, *, size_max: Any = 10_000) -> None:
+        if not callable(load) or not (save is None or callable(save)):
+            raise UsageError("PerKey takes the functions load(key, fence) and save(key, value)")
+        if type(size_max) is not int or size_max < 1:
+            raise UsageError(f"size_max = {size_max!r}: must be a whole number from 1")
+        self._load = load
+        self._save_ = save
+        self._size_max = size_max
+        self._service = ""
+
+    def hold(self, key: Key, *, shared: bool = False) -> Hold[Value]:
+        """Return a context manager that gives the key's value, for `with` or `async with`.
+
+        It waits for the load and for earlier holders, until the call ends.
+
+        Args:
+            key: the key of the call that the handler serves.
+            shared: whether other calls that pass True may hold the value at the same time.
+
+        Raises:
+            UsageError: on entering, if the caller is no such handler, the key is not its call's, or
+                that call holds it already.
+            RpcError: on entering, if the call has ended, or this server cannot own keys.
+        """
+        hold: Hold[Value] = Hold()  # A constructor would cost each call another Python frame.
+        hold.per_key = self
+        hold.key = key
+        hold.shared = shared
+        return hold
+
+    def _values_in_(self, slots: Slots) -> Values:
+        """Make the values of a server at their first use. Under its lock."""
+        if slots.spill and self._save_ is not None:
+            raise UsageError(SAVE_WITH_SPILL % slots.name)
+        self._service = self._service or slots.name
+        if self._service != slots.name:
+            raise UsageError(
+                f"{self._service} and {slots.name} have different owners for one key: give each"
+                " service its own PerKey"
+            )
+        slots.values[self] = Values(slots, self._load, self._save_, self._size_max)
+        return slots.values[self]
+
+
+class Hold(Generic[Value]):
+    """One use of a value by one call. It is a `Holder` of `values.py`."""
+
+    __slots__ = (
+        "_call",
+        "_entry",
+        "_error",
+        "_slots",
+        "_wake",
+        "fence",
+        "key",
+        "per_key",
+        "shared",
+    )
+
+    per_key: PerKey[Any, Value]
+    key: Any
+    shared: bool
+    fence: int
+    _wake: Callable[[], object]
+
+    def __enter__(self) -> Value:
+        entry = self._take_if_free(True)
+        if entry is None:
+            woken = threading.Event()
+            with self._waiting(woken.set):
+                woken.wait()
+            entry = self._entry
+        return entry.value  # type: ignore[no-any-return]
+
+    async def __aenter__(self) -> Value:
+        entry = self._take_if_free(False)
+        if entry is None:
+            from libevrpc.net.asyncio_bridge import Waiter  # loads asyncio
+
+            waiter = Waiter()
+            with self._waiting(waiter.wake):
+                await waiter
+            entry = self._entry
+        return entry.value  # type: ignore[no-any-return]
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        entry = self._entry
+        values = entry.values
+        with self._slots.lock:
+            entry.holders.pop(self._call, None)
+            if entry.waiters:
+                entry.waiters.pop(self._call, None)
+                values.admit(entry)
+            if len(values.by_key) > values.kept_max:
+                values.evict()
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        self.__exit__(kind, error, trace)
+
+    def wake(self, error: BaseException | None) -> None:
+        """See `Holder`."""
+        self._error = error
+        self._wake()
+
+    def _take_if_free(self, blocks: bool) -> Entry | None:
+        """Check the call, and hold the value if it is in memory and nobody has it."""
+        scope = current_scope()
+        if scope is None or (call := scope.call) is None:
+            raise UsageError(_OUTSIDE)
+        if (visit := call.visit) is None:
+            raise _error_without_visit(call)
+        slots, key, _, self.fence = visit
+        if key != self.key:
+            raise UsageError(f"hold({self.key!r:.100}): the key of this call is {key!r:.100}")
+        if blocks and call.entry.is_async and call.thread == get_ident():
+            raise UsageError("`with hold()` would block the asyncio loop: write `async with`")
+        self._call = call
+        self._slots = slots
+        with slots.lock:
+            values = slots.values.get(self.per_key) or self.per_key._values_in_(slots)
+            entry: Entry | None = values.by_key.get(key)
+            if entry is None or entry.holders or entry.busy or call.visit is None:
+                return None
+            entry.holders[call] = self
+            values.by_key.move_to_end(key)
+        self._entry = entry
+        return entry
+
+    @contextlib.contextmanager
+    def _waiting(self, wake: Callable[[], object]) -> Iterator[None]:
+        """Queue for the value while the block waits for `wake`; then hold it, or raise."""
+        call: ServerCall = self._call
+        slots = self._slots
+        self._wake = wake
+        self._error = None
+        with slots.lock:
+            if call.visit is None:
+                raise _error_without_visit(call)
+            if self.fence == UNOWNED and not slots.spill:
+                raise RpcError(StatusCode.FAILED_PRECONDITION, slots.why_unowned)
+            _, key, slot, _ = call.visit
+            values = slots.values[self.per_key]
+            known = values.by_key.get(key)
+            if known is not None and (call in known.holders or call in known.waiters):
+                raise UsageError("this call holds its key already, and would wait for itself")
+            self._entry = values.enqueue(key, slot, call, self)
+        call.scope.on_cancel(self.wake, sends=False)
+        try:
+            yield
+            if self._error is not None:
+                raise self._error
+        except BaseException:
+            self.__exit__(None, None, None)
+            raise
+        finally:
+            call.scope.forget(self.wake)
+            self._error = None  # Its traceback refers to this object.
+
+
+def _error_without_visit(call: ServerCall) -> Exception:
+    return call.cancel_error() if call.entry.keyed and call.ended else UsageError(_OUTSIDE)

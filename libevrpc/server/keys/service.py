@@ -1,0 +1,161 @@
+"""`KeyedService`: one service with a declared key, in one process."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Awaitable, Callable
+
+from libevrpc.balancing.slots import KEY_SLOTS
+from libevrpc.call.keys import DeclaredKey
+from libevrpc.clock import unix_us
+from libevrpc.cluster.clustermap import ClusterMap
+from libevrpc.cluster.ownership import Change, Claim, Owner, slots_in
+from libevrpc.config.server_settings import ServerSettings
+from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.keys.detours import Detours
+from libevrpc.server.keys.forwarding import Forwarder
+from libevrpc.server.keys.gate import Gate
+from libevrpc.server.keys.handover import Handover
+from libevrpc.server.keys.values import UNOWNED, Slots
+
+log = logging.getLogger(__name__)
+
+_ALL_UNOWNED = [UNOWNED] * KEY_SLOTS
+_OLD_CENTERS = "the leader of the centers is of version 0.4.0 or earlier; upgrade all centers first"
+_JOIN_S = 1.0
+
+
+class KeyedService:
+    """Connects the parts of a service, and applies the rules of ownership to them. Thread-safe.
+
+    After one of the three `start` methods, it is a `SlotOwner` if `owner` is set.
+
+    Attributes:
+        on_change: see `SlotOwner`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        key: DeclaredKey,
+        settings: ServerSettings,
+        policy: CallPolicy,
+        wait_for: Callable[[Awaitable[object]], object],
+    ) -> None:
+        self.name = name
+        self.owner: Owner | None = None
+        self.on_change: Callable[[], object] = bool
+        self.slots = slots = Slots(name, key.spill, policy.context, wait_for)
+        self.detours = Detours(slots, settings.drain_s)
+        self.gate = Gate(
+            slots, key, policy, settings.workers, settings.queue_max, self.detours.begin
+        )
+        self.handover = Handover(
+            slots, settings.drain_s, lambda: policy.own_calls.unfinished(), self._release
+        )
+        self._settings = settings
+
+    # -- the start ----------------------------------------------------------------------
+
+    def start_alone(self) -> None:
+        """Own all keys. The clock gives a later process, or centers, a larger fence."""
+        self.slots.fences = [unix_us()] * KEY_SLOTS
+
+    def start_unowned(self, reason: str) -> None:
+        """Run all calls that arrive; `hold` refuses with the reason, unless the key may spill."""
+        self.slots.why_unowned = unowned_text(self.name, reason)
+        self.slots.fences = _ALL_UNOWNED
+
+    def start_with_centers(self, address: str) -> Forwarder:
+        """Serve what the map will grant to the server at `address`."""
+        self.detours.forwarder = Forwarder(self._settings, address)
+        self.owner = self.detours.owner = Owner(self.name, address, lambda: secrets.token_hex(8))
+        self.slots.why_unowned = unowned_text(self.name, _OLD_CENTERS)
+        self.slots.fences = self.owner.fences
+        return self.detours.forwarder
+
+    # -- `SlotOwner` --------------------------------------------------------------------
+
+    def claim(self) -> Claim | None:
+        """See `Owner.claim`."""
+        with self.slots.lock:
+            return self.owner.claim if self.owner else None
+
+    def want(self, wanted: bool) -> None:
+        """See `Owner.want`."""
+        self._step(lambda owner: owner.want(wanted))
+
+    def take(self, part: ClusterMap) -> None:
+        """See `Owner.take`."""
+        owner, forwarder = self.owner, self.detours.forwarder
+        assert owner is not None
+        assert forwarder is not None
+        was_ignored, undeclared = owner.is_ignored, owner.undeclared
+        self._step(lambda owner: owner.take(part))
+        forwarder.keep_only({row.address for row in part.servers})
+        if owner.is_ignored and not was_ignored:
+            log.error("%s", self.slots.why_unowned)
+        if new := sorted({*owner.undeclared}.difference(undeclared)):
+            text = "%s: %s does not declare its key, so calls that arrive there miss their owner"
+            log.warning(text, self.name, new[0])
+
+    def _step(self, step: Callable[[Owner], Change]) -> None:
+        owner, report = self.owner, None
+        assert owner is not None
+        with self.slots.lock:
+            change = step(owner)
+            if change.dropped:
+                report = self.handover.drop_all("the centers had removed this server")
+            self._apply(owner, change)
+        if report is not None:
+            report()
+        self.handover.go_on()
+
+    def _release(self, slots: int) -> None:
+        if self.owner is not None:
+            self._apply(self.owner, self.owner.release(slots))
+
+    def _apply(self, owner: Owner, change: Change) -> None:
+        """Let the calls and the centers learn of a step. Under the lock."""
+        self.slots.fences = _ALL_UNOWNED if owner.is_ignored else owner.fences
+        self.handover.begin(slots_in(change.closed))
+        self.gate.empty_closed_lines()
+        self.detours.look_again()
+        self.on_change()
+
+    # -- the end ------------------------------------------------------------------------
+
+    @property
+    def awaits_leader(self) -> bool:
+        """Whether the map still shows that this server wants slots."""
+        grant = self.owner.grant if self.owner else None
+        return grant is not None and grant.wanted
+
+    def quit(self) -> None:
+        """Close all slots for good. `handover.closed` has those that are not released yet."""
+        if self.owner is not None:
+            self._step(Owner.quit)
+        elif self.slots.fences[0] > 0:
+            with self.slots.lock:
+                self.slots.fences = [0] * KEY_SLOTS
+                self.handover.begin(range(KEY_SLOTS))
+                self.gate.empty_closed_lines()
+            self.handover.go_on()
+
+    def close(self) -> None:
+        """Drop what is left, and end the threads and connections. Once, after `quit`."""
+        if self.handover.closed:
+            with self.slots.lock:
+                report = self.handover.drop_all("the stop was cut short")
+            report()
+        self.detours.finish(_JOIN_S)
+        self.slots.loads.close()
+        self.slots.saves.close()
+        if self.detours.forwarder is not None:
+            self.detours.forwarder.close()
+
+
+def unowned_text(service: str, reason: str) -> str:
+    """Return why a `PerKey` refuses to serve."""
+    return f"{service} cannot keep state by key, since no server is a key's only owner: {reason}"
