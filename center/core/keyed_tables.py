@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from center.core.assignment import Assigned, AssignmentPolicy, assign
@@ -95,12 +95,13 @@ class KeyedTables:
         valid = {} if is_restored else before
         return table, next_grants(valid, self.claims[service], moves, self._stamp), is_settled
 
-    def forget_unclaimed(self, services: Iterable[str]) -> None:
-        """Drop what is kept for those of the services that no server claims."""
-        if self._loans:
-            for service in set(services).difference(self.claims):
-                self._loans.pop(service, None)
-                self._settled.pop(service, None)
+    def forget_unclaimed(self) -> set[str]:
+        """Drop what is kept for the services that have lost their last claim, and return them."""
+        unclaimed = self._loans.keys() - self.claims.keys()
+        for service in unclaimed:
+            del self._loans[service]
+            self._settled.pop(service, None)
+        return unclaimed
 
     def _table(self, old: Table | None, service: str) -> tuple[Table, bool]:
         """Return the next table, and whether it matches the final weights."""

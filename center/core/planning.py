@@ -137,7 +137,7 @@ class SlotPlanner:
             due |= self._keyed.claims.keys() & touched.keys()
         self._due |= due
         tables, edits = self._tables.plan(previous, touched, self._due)
-        self._keyed.forget_unclaimed(touched)
+        self._tables.unsettled |= self._keyed.forget_unclaimed()
         for service in sorted(self._due.intersection(self._keyed.claims)):
             tables += self._plan_keyed(previous, service, rows, request.is_restored)
         head = replace(previous.head, servers=tuple(rows.values()))
