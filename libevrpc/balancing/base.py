@@ -217,7 +217,9 @@ class Balancer:
             None if there is no endpoint that is neither excluded nor at its limit.
         """
         if type(key) is OwnedKey:
-            return self.__pick_owner(key, excluded)
+            if self._slots is None or excluded or self.__full_count:
+                return self.__pick_owner(key, excluded)
+            return self._slots.owner_of(key)
         ready: Sequence[EndpointState] = self._ready
         tried: Collection[EndpointState] = ()  # the states of all excluded endpoints
         failed = excluded  # the endpoints on which a try has failed; empty on a first try
@@ -599,9 +601,9 @@ class Balancer:
         may_probe = self._probe_by_calls_ and now_s >= self._probe_due_s
         if tier is None and not may_probe:
             return None
-        slots = self._slots or self.__own_slots()
+        slots = self.__own_slots() if self._slots is None else self._slots
         if slots is not None:  # most calls go to the owner, and need no order
-            state = self._states[slots.owner(slots.slot_of(key)).address]
+            state = self._states[slots.owner_of(key).address]
             is_full = self.__full_count and state.full
             if _takes_keys(state, tier) and state not in tried and not is_full:
                 return state
@@ -620,9 +622,8 @@ class Balancer:
         """Return the first endpoint in the key's order that is not excluded, unless it is full."""
         if not self._states:
             return None
-        slots = self._slots or self.__own_slots()
-        if slots is not None and not (excluded or self.__full_count):
-            return slots.owner(slots.slot_of(key))
+        if self._slots is None:
+            self.__own_slots()
         tried = self.__states_of(excluded)
         for address in self.__order_of(None).addresses(key):
             if (state := self._states[address]) not in tried:

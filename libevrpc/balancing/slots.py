@@ -309,6 +309,10 @@ class SlotTable(Generic[_Member]):
         """Return the member that owns `slot` (0..len - 1)."""
         return self.members[self._owners[slot]]
 
+    def owner_of(self, key: bytes) -> _Member:
+        """Return the member that owns the slot of `key`."""
+        return self.members[self._owners[crc32(key) & self._mask]]
+
     def ranking(self, slot: int) -> tuple[_Member, ...]:
         """Return all members: the owner of the slot, then its backups in order."""
         owner = self._owners[slot]

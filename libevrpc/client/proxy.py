@@ -44,6 +44,7 @@ class ProxyOwner(Protocol):
     """The client of a proxy; see `ClientBase`."""
 
     settings: ClientSettings
+    _default_options_: dict[MethodSpec, CallOptions]
 
     def _typed_spec_(
         self, name: str, method: MethodContract, content_type: int | None, borrows: bool
@@ -128,7 +129,7 @@ class Proxy:
             spec,
             given("timeout_s"),
             given("controller"),
-            given("key") if self._contract.key is None else b"",  # see `_keyed`
+            given("key"),
             given("idempotent"),
             self._style.waits and not method.streams.responses,
             given("metadata"),
@@ -136,7 +137,11 @@ class Proxy:
         errors = self._contract.errors
         raises_base = Rule.RAISES_DECLARED_BASE.holds(self._client.settings.edition)
         reraise = errors.reraise_or_base if raises_base else errors.reraise
-        keyed = None if self._contract.key is None else _keyed(self._contract.key, options)
+        keyed = (
+            None
+            if self._contract.key is None
+            else _keyed(self._contract.key, options, self._client)
+        )
         function = self._style.make_function(method, options, keyed, reraise)
         function.__name__ = name
         function.__qualname__ = spec.label
@@ -156,8 +161,8 @@ class Proxy:
         return type(self), (self._client, self._contract.kind, self._options)
 
 
-def _keyed(key: DeclaredKey, options: Callable[[], CallOptions]) -> Keyed:
-    """Return what routes a call by its key. `options` have a key, so no two calls share them."""
+def _keyed(key: DeclaredKey, options: Callable[[], CallOptions], client: ProxyOwner) -> Keyed:
+    """Return what routes a call by its key. The C code that makes `options` takes no key."""
     from libevrpc.call.keys import bytes_of
 
     find = key.typed_finder()
@@ -165,6 +170,11 @@ def _keyed(key: DeclaredKey, options: Callable[[], CallOptions]) -> Keyed:
 
     def keyed(arguments: dict[str, Any]) -> CallOptions:
         made = options()
+        if made is client._default_options_.get(made.spec):
+            made = made.copy_defaults()
+        if made.hedged:
+            made.hedged = False
+            made.choose_path()
         try:
             found = find(arguments)
             made.key = kind(found.encode() if type(found) is str else bytes_of(found))

@@ -20,7 +20,7 @@ typedef struct {
 
 typedef struct {
   PyObject_HEAD
-  PyObject *owner, *request, *entry, *scope, *controller, *number, *encoded_reply, *on_cancel;
+  PyObject *owner, *request, *entry, *scope, *controller, *number, *encoded_reply, *on_cancel, *visit;
   END_OF_OBJECTS;
   double arrived_s, deadline_s, started_s, returned_s;
   unsigned long thread;
@@ -381,6 +381,7 @@ static PyMemberDef Call_members[] = {
     OBJECT(Call, controller),
     OBJECT(Call, encoded_reply),
     OBJECT(Call, on_cancel),
+    OBJECT(Call, visit),
     VALUE(Call, T_DOUBLE, arrived_s),
     VALUE(Call, T_DOUBLE, deadline_s),
     VALUE(Call, T_DOUBLE, started_s),

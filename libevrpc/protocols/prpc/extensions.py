@@ -52,8 +52,10 @@ IDLE_FIELD = "evrpc-idle"
 AWAITING_FIELD = "evrpc-awaiting"
 MOVED_FIELD = "evrpc-moved"
 """Marks the refusal of a call whose client has taken an offer; it has the value of that offer."""
-FORWARDED_FIELD = "evrpc-forwarded"
-"""Marks a call that another server passes on to the owner of its key; see `Forwarded`."""
+FORWARDED_PREFIX, FORWARDED_FIELD = "evrpc-forwarded:", "x-evrpc-forwarded"
+"""The first precedes the service of a call that another server passes on to the owner of its key,
+so a server without that rule runs nothing. The second has the rest of its `Forwarded`. It lacks
+`OWN_PREFIX`, with which the C code would leave the frame to Python."""
 
 INTERNAL_SERVICE = "evrpc.Internal"
 
@@ -186,10 +188,21 @@ def forwarded_field(fence: int, reply_type: int, names: tuple[str, ...], token: 
     return " ".join((f"{fence} {reply_type:d}", *(each.hex() for each in texts)))
 
 
+def unwrap_forwarded(request: Request) -> None:
+    """Give a request with `FORWARDED_PREFIX` the head of the call that it carries, if it is valid.
+
+    Otherwise it keeps the name of a service that no server has.
+    """
+    text = (request.user_fields or {}).pop(FORWARDED_FIELD, "")
+    head = _read_forwarded(request.head.name, request.head.content_type, text)
+    if head is not None and request.engine.features is FEATURES and request.streams is None:
+        request.head = head
+        request.allows_shortcuts &= head.reply_type == head.content_type
+
+
 @lru_cache(maxsize=_FORWARDED_KEPT)
-def read_forwarded(name: tuple[str, str], content_type: int, text: str) -> Forwarded | None:
-    """Return the head of a request with this value of `FORWARDED_FIELD`; None: it is invalid."""
-    head = Forwarded(*name, content_type)
+def _read_forwarded(name: tuple[str, str], content_type: int, text: str) -> Forwarded | None:
+    head = Forwarded(name[0].removeprefix(FORWARDED_PREFIX), name[1], content_type)
     try:
         fence, reply_type, token, *names = text.split(" ")
         head.fence, head.reply_type, head.token = int(fence), int(reply_type), bytes.fromhex(token)

@@ -44,7 +44,6 @@ from libevrpc.protocols.prpc.codec import (
 )
 from libevrpc.protocols.prpc.extensions import (
     AWAITING_FIELD,
-    FORWARDED_FIELD,
     GOAWAY_FIELD,
     HELLO_FIELD,
     IDLE_FIELD,
@@ -61,7 +60,6 @@ from libevrpc.protocols.prpc.extensions import (
     is_from_our_client,
     is_oneway,
     late_field,
-    read_forwarded,
     read_fragments_id,
     read_hello,
 )
@@ -144,11 +142,8 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
                 if is_own and is_from_our_client(request):
                     self._fragments_id = request.correlation_id
             request.oneway = is_oneway(request)
-            forwarded = fields.get(FORWARDED_FIELD)
             for key in [key for key in fields if key.startswith(OWN_PREFIX)]:
                 del fields[key]
-            if forwarded is not None:
-                return _as_forwarded(request, forwarded)
         if (offer := request.state) is None:
             self.decide_shortcuts(request)
             return request
@@ -403,14 +398,3 @@ class _CommandServer(PrpcServer):
             return read
         text = "this server takes only commands over PRPC: add prpc to its setting wires"
         return Rejected(request, RpcError(StatusCode.PERMISSION_DENIED, text))
-
-
-def _as_forwarded(request: Request, field: str) -> Request | Rejected:
-    """Give a forwarded request its head. It allows no shortcut, since its caller is checked."""
-    head = read_forwarded(request.head.name, request.head.content_type, field)
-    if head is None or request.state is not None:
-        request.state = None
-        text = f"{FORWARDED_FIELD} is invalid, or comes with a stream"
-        return Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, text))
-    request.head = head
-    return request

@@ -210,7 +210,8 @@ class CallCore:
         thread: the id of the thread on which its run began.
         scope: links the handler's own calls to this one.
         controller: the handler's; None until it is needed, and once the call is released.
-        on_cancel: cancels its task.
+        on_cancel: cancels its task, or its request to the owner of its key.
+        visit: its service's `Slots`, its key, slot and fence, while it may hold that key's value.
         encoded_reply: the outcome of its result, if that was encoded for the interceptors.
         needs_recording: its end cannot skip `CallTable.record`; see `shortcuts`.
     """
@@ -230,6 +231,7 @@ class CallCore:
         "scope",
         "started_s",
         "thread",
+        "visit",
     )
 
     owner: CallOwner
@@ -239,6 +241,7 @@ class CallCore:
     controller: ServerController | None
     encoded_reply: Outcome | None
     on_cancel: Callable[[ServerCall], object] | None
+    visit: tuple[Any, Any, int, int] | None
     number: int
     thread: int
     arrived_s: float
@@ -341,7 +344,6 @@ class ServerCall(CallCore):
         failure_replaced: an interceptor has replaced the controller's failure by a response.
         was_postponed: it has waited for its caller to read, or for its key, which is no load.
         is_forwarded: it has gone to the owner of its key, whose outcome it passes on.
-        visit: its service's `Slots`, its key, slot and fence, while it may hold that key's value.
         expired_at_caller: its caller has reported that its deadline has passed.
         missed_deadline: it has ended because of its deadline.
         abandoned_s: when it was cancelled, if it has no deadline of its caller's; see `due_s`.
@@ -362,7 +364,6 @@ class ServerCall(CallCore):
     run_over = False
     was_postponed = False
     is_forwarded = False
-    visit: tuple[Any, Any, int, int] | None = None
     expired_at_caller = False
     missed_deadline = False
     abandoned_s = inf

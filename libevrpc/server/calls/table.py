@@ -28,7 +28,13 @@ from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.engine import EXPIRED, NO_DEADLINE_S, MissingMethod, Outcome
 from libevrpc.protocols.events import Request
-from libevrpc.protocols.prpc.extensions import MOVED_FIELD, Forwarded, idle_field
+from libevrpc.protocols.prpc.extensions import (
+    FORWARDED_PREFIX,
+    MOVED_FIELD,
+    Forwarded,
+    idle_field,
+    unwrap_forwarded,
+)
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
@@ -299,6 +305,7 @@ class TableCore:
         call.controller = None
         call.encoded_reply = None
         call.on_cancel = None
+        call.visit = None
         call.needs_recording = False
         call.arrived_s = self.poller.now_s
         call.deadline_s = call.arrived_s + timeout_s
@@ -400,6 +407,8 @@ class CallTable(TableCore):
         """Apply all rules to a request; then refuse it, or `enter` and start its call."""
         host = self.host
         credentials = self.credentials
+        if request.head.service.startswith(FORWARDED_PREFIX):
+            unwrap_forwarded(request)
         entry = host.methods.find(*request.head.name, request.streams)
         by_certificate = not isinstance(entry, MissingMethod) and entry.admits_certificates
         token_name = credentials.check(request, self.peer, self.poller.now_s, by_certificate)

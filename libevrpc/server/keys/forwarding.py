@@ -10,12 +10,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ClientConnection, ConnectionOptions
-from libevrpc.channel.pending import ClientCall
+from libevrpc.channel.pending import ClientCall, new_client_call
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.derived import tls_mode
@@ -26,10 +26,15 @@ from libevrpc.native import Lock
 from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.net.dialer import DialOptions
-from libevrpc.protocols.engine import NOT_SERVED_MARK, ObjectShape
+from libevrpc.protocols.engine import NOT_SERVED_MARK, ObjectShape, RequestExtras
 from libevrpc.protocols.events import UNARY, MessageLimits, Reply, Streams
-from libevrpc.protocols.prpc.codec import STATUS_FIELD, encode_request
-from libevrpc.protocols.prpc.extensions import FORWARDED_FIELD, Forwarded, forwarded_field
+from libevrpc.protocols.prpc.codec import STATUS_FIELD, PrpcEncoder
+from libevrpc.protocols.prpc.extensions import (
+    FORWARDED_FIELD,
+    FORWARDED_PREFIX,
+    Forwarded,
+    forwarded_field,
+)
 from libevrpc.server.calls.call import ServerCall
 
 _DIAL_S = 1.0
@@ -112,17 +117,14 @@ class Forwarder:
             field = forwarded_field(fence, reply_type or relay.content_type, *caller)
             connection = self._connection(address)
             on_done = partial(self._on_done, call, relay, on_returned)
-            sent = ClientCall(connection.next_id(), call.deadline_s, on_done, stays=True)
-            frame = encode_request(
-                entry.service,
-                entry.method,
+            sent = new_client_call(connection.next_id(), call.deadline_s, on_done, None)
+            has_extras = request.attachment or request.log_id
+            frame = _encoder_of(entry.service, entry.method, relay.content_type).encode(
                 sent.correlation_id,
                 relay.payload,
-                timeout_ms=max(1, math.ceil((call.deadline_s - monotonic_s()) * 1000.0)),
-                content_type=relay.content_type,
-                attachment=request.attachment,
-                log_id=request.log_id,
-                user_fields={**(request.user_fields or {}), FORWARDED_FIELD: field},
+                max(1, math.ceil((call.deadline_s - monotonic_s()) * 1000.0)),
+                {**(request.user_fields or {}), FORWARDED_FIELD: field},
+                RequestExtras(request.attachment, log_id=request.log_id) if has_extras else None,
             )
         except Exception as exc:  # noqa: BLE001 - it is logged, or sent to the caller
             call.owner.finish(call, call.error_of(exc, None, in_reply=False))
@@ -214,6 +216,11 @@ class Forwarder:
         text = f"only a server with this one's identity may forward calls of {head.service}"
         advice = "the certificates of all its servers need the same names"
         return RpcError(StatusCode.PERMISSION_DENIED, f"{text}; {advice}")
+
+
+@lru_cache(maxsize=1024)
+def _encoder_of(service: str, method: str, content_type: int) -> PrpcEncoder:
+    return PrpcEncoder(FORWARDED_PREFIX + service, method, content_type)
 
 
 def _is_returned(reply: Reply) -> bool:

@@ -11,12 +11,13 @@ from zlib import crc32
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.call.keys import DeclaredKey, bytes_of
 from libevrpc.errors import Errno, RpcError
+from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall, SetAside
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.keys.values import Slots
 from libevrpc.server.services.methods import MethodEntry
 
-_SLOT_MASK = KEY_SLOTS - 1
+_NO_KEY = LookupError, AttributeError, TypeError, ValueError
 
 _Around = Callable[[ServerCall, Any], Any]
 
@@ -31,7 +32,13 @@ class Gate:
     Args:
         workers, line_max: the settings `workers` and `queue_max`.
         detour: takes a call whose slot is not served here, and that slot.
+
+    Attributes:
+        workers: by key, how many its calls have.
+        lines: by key, the waiting calls with their slot.
     """
+
+    __slots__ = ("__dict__", "lines", "slots", "workers")  # C reads only slots
 
     def __init__(
         self,
@@ -42,14 +49,14 @@ class Gate:
         line_max: int,
         detour: Callable[[ServerCall, int], None],
     ) -> None:
-        self._slots = slots
+        self.slots = slots
         self._key = key
         self._policy = policy
         self._line_max = line_max
         self._detour = detour
         self._spare_workers = workers // 2
-        self._workers: dict[object, int] = {}  # by key
-        self._lines: dict[object, OrderedDict[ServerCall, int]] = {}  # by key, with the slot
+        self.workers: dict[object, int] = {}
+        self.lines: dict[object, OrderedDict[ServerCall, int]] = {}
 
     def surround(self, entry: MethodEntry) -> None:
         """Put the gate in front of a method's interceptors and handler."""
@@ -58,14 +65,18 @@ class Gate:
         inner: _Around = entry.around or ServerCall.invoke
         streams_requests = entry.streams.requests
         has_line = not (entry.is_async or any(entry.streams))
-        enter, leave = self._enter, self._leave
+        enter, leave = self.enter, self.leave
 
         def around(call: ServerCall, arguments: Any) -> Any:
             request = arguments
             if streams_requests:
                 assert call.stream is not None
                 request = _decoded(call, call.stream.peek())
-            key = enter(call, request, is_typed, find, has_line)
+            try:
+                key = find(request[1] if is_typed else request)
+            except _NO_KEY as exc:
+                raise self._error_of(exc) from None
+            enter(call, key, has_line)
             try:
                 if entry.limiter is not None:
                     self._acquire(call)
@@ -78,7 +89,11 @@ class Gate:
             if streams_requests:
                 assert call.stream is not None
                 request = _decoded(call, await call.stream.peek_async())
-            key = enter(call, request, is_typed, find, False)
+            try:
+                key = find(request[1] if is_typed else request)
+            except _NO_KEY as exc:
+                raise self._error_of(exc) from None
+            enter(call, key, False)
             try:
                 if entry.limiter is not None:
                     self._acquire(call)
@@ -89,39 +104,34 @@ class Gate:
         entry.around = around_async if entry.is_async else around
         entry.keyed = True
 
-    def _enter(
-        self,
-        call: ServerCall,
-        request: Any,
-        is_typed: bool,
-        find: Callable[[Any], Any],
-        has_line: bool,
-    ) -> object:
-        """Begin the visit of a call, and return its key.
+    def _error_of(self, exc: Exception) -> RpcError:
+        text = f"the request lacks a valid key {self._key.path}: {exc}"
+        return RpcError.from_errno(Errno.BAD_REQUEST, text)
+
+    @accelerated
+    def enter(self, call: ServerCall, key: object, has_line: bool) -> None:
+        """Begin the visit of a call.
 
         Raises:
-            RpcError: the request has no valid key.
+            RpcError: the key is invalid.
             SetAside: the call has to wait, or belongs to another server.
         """
         try:
-            key = find(request[1] if is_typed else request)
-            slot = crc32(key.encode() if type(key) is str else bytes_of(key)) & _SLOT_MASK
-        except (LookupError, AttributeError, TypeError, ValueError) as exc:
-            text = f"the request lacks a valid key {self._key.path}: {exc}"
-            raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
-        slots = self._slots
+            slot = crc32(bytes_of(key)) & (KEY_SLOTS - 1)
+        except _NO_KEY as exc:
+            raise self._error_of(exc) from None
+        slots = self.slots
         with slots.lock:
             if not (fence := slots.fences[slot]):
                 raise SetAside(partial(self._detour, call, slot))
             if has_line:
-                if workers := self._workers.get(key, 0):
+                if workers := self.workers.get(key, 0):
                     if not self._spare_workers:
                         raise SetAside(partial(self._join_line, call, key, slot))
                     self._spare_workers -= 1
-                self._workers[key] = workers + 1
+                self.workers[key] = workers + 1
             slots.visits[slot] += 1
             call.visit = slots, key, slot, fence
-        return key
 
     def _acquire(self, call: ServerCall) -> None:
         """Give a call its place in its method's limiter, which applies only at the owner."""
@@ -131,7 +141,8 @@ class Gate:
             call.on_release = partial(self._policy.release, limiter)
             call.update_shortcut()
 
-    def _leave(self, call: ServerCall, key: object, has_line: bool) -> None:
+    @accelerated
+    def leave(self, call: ServerCall, key: object, has_line: bool) -> None:
         """Free the worker of a call whose handler is done. A deferred reply prolongs the visit."""
         controller = call.controller
         goes_on = (
@@ -139,19 +150,19 @@ class Gate:
             and controller._deferred_
             and call.add_end_hook(partial(self._leave_deferred, call))
         )
-        slots = self._slots
+        slots = self.slots
         with slots.lock:
             if (visit := call.visit) is not None and not goes_on:  # see `end_visit`
                 call.visit = None
                 slots.visits[visit[2]] -= 1
-            if has_line and (workers := self._workers.pop(key)) > 1:
-                self._workers[key] = workers - 1
+            if has_line and (workers := self.workers.pop(key)) > 1:
+                self.workers[key] = workers - 1
                 self._spare_workers += 1
-            if has_line and self._lines:
+            if has_line and self.lines:
                 self._start_next(key)
 
     def _leave_deferred(self, call: ServerCall) -> None:
-        with self._slots.lock:
+        with self.slots.lock:
             end_visit(call)
 
     # -- lines --------------------------------------------------------------------------
@@ -159,41 +170,41 @@ class Gate:
     def _join_line(self, call: ServerCall, key: object, slot: int) -> None:
         has_waited = call.was_postponed
         call.was_postponed = True
-        with self._slots.lock:
-            if key not in self._workers or not self._slots.fences[slot]:  # This has just changed.
+        with self.slots.lock:
+            if key not in self.workers or not self.slots.fences[slot]:  # This has just changed.
                 call.owner.restart(call)
                 return
-            line = self._lines.setdefault(key, OrderedDict())
+            line = self.lines.setdefault(key, OrderedDict())
             if has_room := has_waited or len(line) < self._line_max:
                 line[call] = slot
                 line.move_to_end(call, last=not has_waited)
         if not has_room:
-            text = f"{len(line)} calls of {self._slots.name} wait for this key already"
+            text = f"{len(line)} calls of {self.slots.name} wait for this key already"
             call.owner.finish(call, RpcError.from_errno(Errno.LIMIT, text))
         elif not call.add_end_hook(partial(self._on_end, call, key)):
             self._on_end(call, key)
 
     def _on_end(self, call: ServerCall, key: object) -> None:
         """Take an ended call out of its line. If it had its turn and never ran, pass that on."""
-        with self._slots.lock:
-            line = self._lines.get(key)
+        with self.slots.lock:
+            line = self.lines.get(key)
             if line is not None:
                 line.pop(call, None)
-                if not line or key not in self._workers:
+                if not line or key not in self.workers:
                     self._start_next(key)
 
     def _start_next(self, key: object) -> None:
-        line = self._lines.get(key)
+        line = self.lines.get(key)
         if line:
             call, _ = line.popitem(last=False)
             call.owner.restart(call)
         if not line:
-            self._lines.pop(key, None)
+            self.lines.pop(key, None)
 
     def empty_closed_lines(self) -> None:
         """Let the calls that wait for a key follow its slot to the next owner. Under the lock."""
-        for key, line in list(self._lines.items()):
-            while line and not self._slots.fences[next(iter(line.values()))]:
+        for key, line in list(self.lines.items()):
+            while line and not self.slots.fences[next(iter(line.values()))]:
                 self._start_next(key)
 
 

@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar, overload
 
 from libevrpc.call.scope import current_scope
 from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.keys.values import UNOWNED, Entry, Slots, Values
 
@@ -66,6 +67,7 @@ class PerKey(Generic[Key, Value]):
         self._size_max = size_max
         self._service = ""
 
+    @accelerated
     def hold(self, key: Key, *, shared: bool = False) -> Hold[Value]:
         """Return a context manager that gives the key's value, for `with` or `async with`.
 
@@ -80,7 +82,7 @@ class PerKey(Generic[Key, Value]):
                 that call holds it already.
             RpcError: on entering, if the call has ended, or this server cannot own keys.
         """
-        hold: Hold[Value] = Hold()  # A constructor would cost each call another Python frame.
+        hold: Hold[Value] = Hold()
         hold.per_key = self
         hold.key = key
         hold.shared = shared
@@ -104,30 +106,32 @@ class Hold(Generic[Value]):
     """One use of a value by one call. It is a `Holder` of `values.py`."""
 
     __slots__ = (
-        "_call",
-        "_entry",
         "_error",
-        "_slots",
         "_wake",
+        "call",
+        "entry",
         "fence",
         "key",
         "per_key",
         "shared",
+        "slots",
     )
 
     per_key: PerKey[Any, Value]
     key: Any
     shared: bool
     fence: int
+    entry: Entry
     _wake: Callable[[], object]
 
+    @accelerated
     def __enter__(self) -> Value:
         entry = self._take_if_free(True)
         if entry is None:
             woken = threading.Event()
             with self._waiting(woken.set):
                 woken.wait()
-            entry = self._entry
+            entry = self.entry
         return entry.value  # type: ignore[no-any-return]
 
     async def __aenter__(self) -> Value:
@@ -138,16 +142,17 @@ class Hold(Generic[Value]):
             waiter = Waiter()
             with self._waiting(waiter.wake):
                 await waiter
-            entry = self._entry
+            entry = self.entry
         return entry.value  # type: ignore[no-any-return]
 
+    @accelerated
     def __exit__(self, kind: object, error: object, trace: object) -> None:
-        entry = self._entry
+        entry = self.entry
         values = entry.values
-        with self._slots.lock:
-            entry.holders.pop(self._call, None)
+        with self.slots.lock:
+            entry.holders.pop(self.call, None)
             if entry.waiters:
-                entry.waiters.pop(self._call, None)
+                entry.waiters.pop(self.call, None)
                 values.admit(entry)
             if len(values.by_key) > values.kept_max:
                 values.evict()
@@ -167,13 +172,13 @@ class Hold(Generic[Value]):
             raise UsageError(_OUTSIDE)
         if (visit := call.visit) is None:
             raise _error_without_visit(call)
-        slots, key, _, self.fence = visit
+        slots, key, _, _ = visit
         if key != self.key:
             raise UsageError(f"hold({self.key!r:.100}): the key of this call is {key!r:.100}")
         if blocks and call.entry.is_async and call.thread == get_ident():
             raise UsageError("`with hold()` would block the asyncio loop: write `async with`")
-        self._call = call
-        self._slots = slots
+        self.call = call
+        self.slots = slots
         with slots.lock:
             values = slots.values.get(self.per_key) or self.per_key._values_in_(slots)
             entry: Entry | None = values.by_key.get(key)
@@ -181,27 +186,27 @@ class Hold(Generic[Value]):
                 return None
             entry.holders[call] = self
             values.by_key.move_to_end(key)
-        self._entry = entry
+        self.entry = entry
         return entry
 
     @contextlib.contextmanager
     def _waiting(self, wake: Callable[[], object]) -> Iterator[None]:
         """Queue for the value while the block waits for `wake`; then hold it, or raise."""
-        call: ServerCall = self._call
-        slots = self._slots
+        call: ServerCall = self.call
+        slots = self.slots
         self._wake = wake
         self._error = None
         with slots.lock:
             if call.visit is None:
                 raise _error_without_visit(call)
+            _, key, slot, self.fence = call.visit
             if self.fence == UNOWNED and not slots.spill:
                 raise RpcError(StatusCode.FAILED_PRECONDITION, slots.why_unowned)
-            _, key, slot, _ = call.visit
             values = slots.values[self.per_key]
             known = values.by_key.get(key)
             if known is not None and (call in known.holders or call in known.waiters):
                 raise UsageError("this call holds its key already, and would wait for itself")
-            self._entry = values.enqueue(key, slot, call, self)
+            self.entry = values.enqueue(key, slot, call, self)
         call.scope.on_cancel(self.wake, sends=False)
         try:
             yield

@@ -52,6 +52,8 @@ class Slots:
         why_unowned: why the fences are `UNOWNED`, if the service may not spill.
     """
 
+    __slots__ = ("__dict__", "fences", "lock", "values", "visits")  # C reads only slots
+
     def __init__(
         self,
         name: str,
@@ -125,6 +127,8 @@ class Values:
         by_key: the least recently held one first.
         kept_max: beyond this length of `by_key`, there is something to evict.
     """
+
+    __slots__ = ("__dict__", "by_key", "kept_max")  # C reads only slots
 
     def __init__(
         self,

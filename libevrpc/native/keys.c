@@ -1,0 +1,137 @@
+/* Gate of server/keys/gate.py, and PerKey and Hold of per_key.py there, for a call that need not wait. */
+#include "native.h"
+
+/* Take the lock of a `Slots`; return NULL after an error. The caller keeps the `Slots` alive. */
+static Lock *lock_of(PyObject *slots) {
+  Lock *lock = checked(GET(slots, lock), &LockType);
+  return lock && !PyErr_Occurred() && acquire(lock) ? lock : NULL;
+}
+
+static void count_visit(PyObject *slots, Py_ssize_t slot, int step) {
+  PyObject *visits = GET(slots, visits);
+  PyObject *before = PyErr_Occurred() ? NULL : PyList_GetItem(visits, slot);
+  PyObject *after = before ? PyLong_FromLongLong(integer(before) + step) : NULL;
+  if (after) PyList_SetItem(visits, slot, after);
+}
+
+static PyObject *visit_of(PyObject *call) {
+  PyObject *visit = GET(call, visit);
+  return PyTuple_CheckExact(visit) && PyTuple_GET_SIZE(visit) == 4 ? visit : NULL;
+}
+
+/* -- Gate ------------------------------------------------------------------------------------ */
+
+static Py_ssize_t slot_of_key(PyObject *key) {
+  PyObject *data = PyUnicode_CheckExact(key) ? PyUnicode_AsUTF8String(key)
+                                             : call_function(CONSTANT("call.keys", bytes_of), key, NULL);
+  PyObject *crc = data ? call_function(CONSTANT("server.keys.gate", crc32), data, NULL) : NULL;
+  Py_ssize_t slot = crc ? integer(crc) & (integer(CONSTANT("balancing.slots", KEY_SLOTS)) - 1) : 0;
+  Py_XDECREF(data);
+  Py_XDECREF(crc);
+  return slot;
+}
+
+PyObject *enter_gate(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count != 4 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyObject *gate = arguments[0], *call = arguments[1], *key = arguments[2];
+  bool has_line = arguments[3] == Py_True, entered = false;
+  PyObject *slots = GET(gate, slots), *workers = GET(gate, workers);
+  Py_ssize_t slot = slot_of_key(key);
+  if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_Exception)) {
+    PyErr_Clear(); /* the reference words the error of an invalid key */
+    return PyObject_Vectorcall(reference, arguments, count, keywords);
+  }
+  Lock *lock = lock_of(slots);
+  if (!lock) return NULL;
+  PyObject *fence = Py_XNewRef(PyList_GetItem(GET(slots, fences), slot));
+  if (fence && integer(fence) && !(has_line && PyDict_Contains(workers, key))) {
+    PyObject *visit = Py_BuildValue("OOnO", slots, key, slot, fence);
+    PyObject *one = PyLong_FromLong(1);
+    entered = visit && !(has_line && PyDict_SetItem(workers, key, one));
+    if (entered) count_visit(slots, slot, 1), SET(call, visit, visit);
+    Py_XDECREF(visit);
+    Py_XDECREF(one);
+  }
+  Py_XDECREF(fence);
+  unlock(lock);
+  return entered || PyErr_Occurred() ? result_of(Py_None) : PyObject_Vectorcall(reference, arguments, count, keywords);
+}
+
+PyObject *leave_gate(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count != 4 || keywords || GET(arguments[1], controller) != Py_None)
+    return PyErr_Occurred() ? NULL : PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyObject *gate = arguments[0], *call = arguments[1], *key = arguments[2];
+  bool has_line = arguments[3] == Py_True;
+  PyObject *slots = GET(gate, slots), *workers = GET(gate, workers);
+  Lock *lock = lock_of(slots);
+  if (!lock) return NULL;
+  PyObject *used = has_line ? PyDict_GetItemWithError(workers, key) : NULL;
+  PyObject *visit = visit_of(call);
+  bool leaves = visit && (!has_line || (used && integer(used) == 1 && !PyDict_Size(GET(gate, lines))));
+  if (leaves) {
+    count_visit(slots, integer(PyTuple_GET_ITEM(visit, 2)), -1);
+    SET(call, visit, Py_None);
+    if (has_line) Py_XDECREF(pop(workers, key));
+  }
+  unlock(lock);
+  return leaves || PyErr_Occurred() ? result_of(Py_None) : PyObject_Vectorcall(reference, arguments, count, keywords);
+}
+
+/* -- PerKey and Hold ------------------------------------------------------------------------- */
+
+PyObject *make_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count != 2 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyTypeObject *type = checked(CONSTANT("server.keys.per_key", Hold), &PyType_Type);
+  PyObject *hold = type && !PyErr_Occurred() ? type->tp_alloc(type, 0) : NULL;
+  SET(hold, per_key, arguments[0]);
+  SET(hold, key, arguments[1]);
+  SET(hold, shared, Py_False);
+  if (PyErr_Occurred()) Py_CLEAR(hold);
+  return hold;
+}
+
+/* Return the plain call that the handler serves, or NULL. */
+static PyObject *plain_call(void) {
+  PyObject *variable = CONSTANT("call.scope", SCOPE), *scope = NULL;
+  if (PyErr_Occurred() || PyContextVar_Get(variable, NULL, &scope) || !scope) return NULL;
+  PyObject *call = scope == Py_None ? Py_None : GET(scope, call);
+  call = call == Py_None || IS(GET(call, entry), is_async) ? NULL : Py_NewRef(call);
+  Py_DECREF(scope);
+  return call;
+}
+
+PyObject *enter_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  PyObject *call = count == 1 && !keywords ? plain_call() : NULL;
+  PyObject *visit = call ? Py_XNewRef(visit_of(call)) : NULL;
+  PyObject *value = NULL;
+  if (visit && PyTuple_GET_ITEM(visit, 1) == GET(arguments[0], key)) {
+    PyObject *hold = arguments[0], *slots = PyTuple_GET_ITEM(visit, 0), *key = PyTuple_GET_ITEM(visit, 1);
+    Lock *lock = lock_of(slots);
+    PyObject *values = lock ? PyDict_GetItemWithError(GET(slots, values), GET(hold, per_key)) : NULL;
+    PyObject *entry = values ? PyDict_GetItemWithError(GET(values, by_key), key) : NULL;
+    bool is_free = entry && !IS(entry, busy) && !PyDict_Size(GET(entry, holders)) && visit_of(call);
+    if (is_free && !PyDict_SetItem(GET(entry, holders), call, hold)) {
+      SET(hold, call, call);
+      SET(hold, slots, slots);
+      SET(hold, entry, entry);
+      DO(move_to_end, GET(values, by_key), key);
+      value = result_of(GET(entry, value));
+    }
+    if (lock) unlock(lock);
+  }
+  Py_XDECREF(visit);
+  Py_XDECREF(call);
+  return value || PyErr_Occurred() ? value : PyObject_Vectorcall(reference, arguments, count, keywords);
+}
+
+PyObject *leave_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count != 4 || keywords || GET(arguments[0], entry) == Py_None)
+    return PyErr_Occurred() ? NULL : PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyObject *hold = arguments[0], *entry = GET(hold, entry), *values = GET(entry, values);
+  Lock *lock = lock_of(GET(hold, slots));
+  if (!lock) return NULL;
+  bool leaves = !PyDict_Size(GET(entry, waiters)) && PyDict_Size(GET(values, by_key)) <= integer(GET(values, kept_max));
+  if (leaves) Py_XDECREF(pop(GET(entry, holders), GET(hold, call)));
+  unlock(lock);
+  return leaves || PyErr_Occurred() ? result_of(Py_None) : PyObject_Vectorcall(reference, arguments, count, keywords);
+}
