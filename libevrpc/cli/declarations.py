@@ -18,7 +18,7 @@ from libevrpc.errors import UsageError
 from libevrpc.gen.internal_pb2 import DescribeResponse
 
 if TYPE_CHECKING:
-    from libevrpc.server.services.offers import Offer
+    from libevrpc.server.services.offers import DeclaredKeys, Offer
 
 _IMPORT_S_MAX = 120
 _ANSWER, _ERROR = "answer", "error"
@@ -62,7 +62,7 @@ def write_description(target: str, folder: Path) -> None:
     from libevrpc.server.calls.internal import whole_description
 
     try:
-        response = whole_description(_offers_in(_imported(target), target))
+        response = whole_description(*_offers_in(_imported(target), target))
     except UsageError as exc:
         text = str(exc)
     except (Exception, SystemExit) as exc:  # noqa: BLE001 - it is the program's own
@@ -115,8 +115,8 @@ def _refuse_mixed_versions(file: Path, modules: set[str]) -> None:
                 )
 
 
-def _offers_in(found: object, target: str) -> dict[str, Offer]:
-    """Return the services of a class, an object, a list of these or a server. Nothing is called."""
+def _offers_in(found: object, target: str) -> tuple[dict[str, Offer], DeclaredKeys]:
+    """Return the services and keys of a class, an object, a list or a server. Nothing is called."""
     from libevrpc.call.contract import contract_of
     from libevrpc.call.interface.changes import USE_BUF
     from libevrpc.call.service import services_in
@@ -124,8 +124,10 @@ def _offers_in(found: object, target: str) -> dict[str, Offer]:
     from libevrpc.server.services.typed_services import offer_of_class
 
     if isinstance(found, RpcServer):
-        return dict(parts_of(found).services.offers)
+        services = parts_of(found).services
+        return dict(services.offers), services.declared_keys
     offers: dict[str, Offer] = {}
+    keys: DeclaredKeys = {}
     for each in found if isinstance(found, list | tuple) and found else [found]:
         kind = each if isinstance(each, type) else type(each)
         if hasattr(each, "DESCRIPTOR"):
@@ -136,7 +138,8 @@ def _offers_in(found: object, target: str) -> dict[str, Offer]:
             raise UsageError(f"{target} is no typed service: {text}")
         for contract in map(contract_of, services_in(kind)):
             offers[contract.name] = offer_of_class(kind, contract)
-    return offers
+            keys[contract.name] = contract.key
+    return offers, keys
 
 
 if __name__ == "__main__":

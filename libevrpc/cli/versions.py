@@ -6,6 +6,7 @@ import argparse
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import Final
 
 from libevrpc import RpcClient
 from libevrpc.call.interface.defaults import digest_of
@@ -30,7 +31,7 @@ class Version:
 
     Attributes:
         response: the first one in which it is `described`.
-        digest: of what a server of any release describes.
+        digest: of what a server of any release describes, so without the key.
         addresses: of the servers that have it.
     """
 
@@ -39,15 +40,18 @@ class Version:
     digest: str
     addresses: list[str] = field(default_factory=list)
 
+    def outline(self) -> Service:
+        """Return what can be compared of it without its interface."""
+        own = self.described
+        kind: Final = "undescribed" if own.typed else "plain" if own.plain else "protobuf"
+        return Service(own.name, kind, self.digest, key=own.key, spill=own.spill)
+
     def interface(self) -> Service:
         """Return what can be compared of it."""
-        described = self.described
-        if not described.typed:
-            return Service(described.name, "plain" if described.plain else "protobuf", self.digest)
         try:
-            [service] = read_interface(json.loads(described.interface))
-        except (ValueError, RecursionError):  # An earlier release sends none.
-            return Service(described.name, "undescribed", self.digest)
+            [service] = read_interface(json.loads(self.described.interface))
+        except (ValueError, RecursionError):  # It is not typed, or an earlier release sends none.
+            return self.outline()
         return service
 
 
@@ -79,9 +83,8 @@ class Survey:
             groups = {id(each): list(each.addresses) for each in versions}
             for version in versions:
                 # An earlier release sends no interface, which alone is no difference.
-                alike = [
-                    e for e in versions if e.digest == version.digest and e.described.interface
-                ]
+                outline = version.outline()
+                alike = [e for e in versions if e.outline() == outline and e.described.interface]
                 if alike and not version.described.interface:
                     groups[id(alike[0])] += groups.pop(id(version))
             if len(groups) > 1:
@@ -133,12 +136,13 @@ def survey(text: str, given: argparse.Namespace) -> Survey:
 
 
 def _versions_in(answers: Iterable[tuple[DescribeResponse, list[str]]]) -> dict[str, list[Version]]:
-    distinct: dict[tuple[str, str], Version] = {}
+    distinct: dict[tuple[object, ...], Version] = {}
     for response, addresses in answers:
         for described in response.services:
             digest = digest_of(b"".join(_definitions(response, described)))
             version = Version(response, described, digest)
-            distinct.setdefault((digest, described.interface), version).addresses += addresses
+            identity = digest, described.interface, described.key, described.spill
+            distinct.setdefault(identity, version).addresses += addresses
     versions: dict[str, list[Version]] = {}
     for version in distinct.values():
         versions.setdefault(version.described.name, []).append(version)
@@ -146,10 +150,10 @@ def _versions_in(answers: Iterable[tuple[DescribeResponse, list[str]]]) -> dict[
 
 
 def _definitions(response: DescribeResponse, described: ServiceDescription) -> Iterator[bytes]:
-    """Yield a service's description without its interface, and the .proto files that it needs."""
+    """Yield a service's description without its interface and key, and its .proto files."""
     copy = ServiceDescription()
     copy.CopyFrom(described)
-    copy.ClearField("interface")
+    copy.interface, copy.key, copy.spill = "", "", False
     for method in copy.methods:
         method.ClearField("example")  # Releases of libevrpc write it differently.
     yield copy.SerializeToString()

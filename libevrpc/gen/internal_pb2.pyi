@@ -83,7 +83,7 @@ class SteerResponse(_message.Message):
     def __init__(self, drained: _Optional[bool] = ..., weight: _Optional[float] = ..., share_percent: _Optional[float] = ..., weight_adapts: _Optional[bool] = ..., stored: _Optional[bool] = ..., in_flight: _Optional[int] = ..., calls: _Optional[int] = ..., processes: _Optional[int] = ..., application_ready: _Optional[bool] = ..., unfinished: _Optional[int] = ...) -> None: ...
 
 class ServiceDescription(_message.Message):
-    __slots__ = ("name", "methods", "plain", "typed", "doc", "types", "interface")
+    __slots__ = ("name", "methods", "plain", "typed", "doc", "types", "interface", "key", "spill")
     NAME_FIELD_NUMBER: _ClassVar[int]
     METHODS_FIELD_NUMBER: _ClassVar[int]
     PLAIN_FIELD_NUMBER: _ClassVar[int]
@@ -91,6 +91,8 @@ class ServiceDescription(_message.Message):
     DOC_FIELD_NUMBER: _ClassVar[int]
     TYPES_FIELD_NUMBER: _ClassVar[int]
     INTERFACE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    SPILL_FIELD_NUMBER: _ClassVar[int]
     name: str
     methods: _containers.RepeatedCompositeFieldContainer[MethodDescription]
     plain: bool
@@ -98,7 +100,9 @@ class ServiceDescription(_message.Message):
     doc: str
     types: _containers.RepeatedCompositeFieldContainer[TypeDescription]
     interface: str
-    def __init__(self, name: _Optional[str] = ..., methods: _Optional[_Iterable[_Union[MethodDescription, _Mapping]]] = ..., plain: _Optional[bool] = ..., typed: _Optional[bool] = ..., doc: _Optional[str] = ..., types: _Optional[_Iterable[_Union[TypeDescription, _Mapping]]] = ..., interface: _Optional[str] = ...) -> None: ...
+    key: str
+    spill: bool
+    def __init__(self, name: _Optional[str] = ..., methods: _Optional[_Iterable[_Union[MethodDescription, _Mapping]]] = ..., plain: _Optional[bool] = ..., typed: _Optional[bool] = ..., doc: _Optional[str] = ..., types: _Optional[_Iterable[_Union[TypeDescription, _Mapping]]] = ..., interface: _Optional[str] = ..., key: _Optional[str] = ..., spill: _Optional[bool] = ...) -> None: ...
 
 class TypeDescription(_message.Message):
     __slots__ = ("name", "definition")

@@ -18,7 +18,7 @@ from libevrpc.server.hook_owner import owners_of
 from libevrpc.server.hooks import Hooks
 from libevrpc.server.membership.membership import Membership
 from libevrpc.server.services.methods import MethodEntry, MethodTable
-from libevrpc.server.services.offers import Offer
+from libevrpc.server.services.offers import DeclaredKeys, Offer
 from libevrpc.server.services.services import object_services, service_entries
 from libevrpc.server.state import ServerState
 from libevrpc.server.threads import ServerThreads
@@ -49,6 +49,7 @@ class ServiceTable:
 
     Attributes:
         offers: the services that registries and pages name.
+        declared_keys: those of the `offers`.
         methods: all methods that are served, including the internal ones.
         json_rules: how the methods of protobuf services read and write JSON.
         on_object_added: called with the names of the services that a program's object has added.
@@ -76,11 +77,13 @@ class ServiceTable:
         self._membership = membership
         self._leaving: set[str] = set()  # These services are withdrawn, but still served.
         self.offers: dict[str, Offer] = {}
+        self.declared_keys: DeclaredKeys = {}
         internal = internal_entries(
             lambda: self.offers,
             membership.why_not_ready,
             membership.steering.steer,
             settings.admins,
+            lambda: self.declared_keys,
         )
         self.methods = MethodTable().with_entries(internal)
         self.json_rules = JsonRules(
@@ -182,6 +185,8 @@ class ServiceTable:
                 self._opened_keys().add(target, key, entries)
             self._policy.assign_rules(entries, self.entries(), running=state.has_started)
             if offer is not None:
+                kept = {each: self.declared_keys[each] for each in self.offers}
+                self.declared_keys = {**kept, name: key}  # first, since readers have no lock
                 self.offers = {**self.offers, name: offer}
             self._serve(methods)
             self._membership.set_offers(self.offers)

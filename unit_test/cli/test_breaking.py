@@ -296,7 +296,7 @@ DAMAGED = [
     (b"\xff", "UTF-8"),
     (codecs.BOM_UTF8 + b'{"error": {}}', "libevrpc describe"),
     (interface(), "has no service"),
-    (interface("7", 2), "format 2, and this release reads format 1"),
+    (interface("7", 3), "format 3, and this release reads format 2"),
     (interface(number=0), "no format 0"),
     (interface('{"name": "A", "more": 1}'), "unknown field `more`"),
     (with_result('{"kind": "class", "name": "\\u001b[2J"}'), "lacks the class '\\x1b[2J'"),

@@ -1,4 +1,4 @@
-"""Compares two versions of services: which exist, their methods and their exceptions. Pure."""
+"""Compares two versions of services: which exist, their keys, methods and exceptions. Pure."""
 
 from __future__ import annotations
 
@@ -43,6 +43,8 @@ def _place(finding: Finding) -> tuple[str, str, str]:
 
 
 def _of_service(old: Service, new: Service) -> Iterator[Finding]:
+    if "undescribed" not in (old.kind, new.kind) and (old.key, old.spill) != (new.key, new.spill):
+        yield _of_key(old, new)
     if old.kind != "typed" or new.kind != "typed":
         yield from _of_other_kinds(old, new)
         return
@@ -71,6 +73,28 @@ def _of_service(old: Service, new: Service) -> Iterator[Finding]:
                 "an old client that sends back an object that it has received resets this field"
             )
             yield Finding(Verdict.NOTE, old.name, method, field, problem)
+
+
+def _of_key(old: Service, new: Service) -> Finding:
+    """Judge another key or `spill`. Only a key that may not spill has one owner to lose."""
+    was_owned, is_owned = (bool(each.key) and not each.spill for each in (old, new))
+    if was_owned:
+        verdict, remedy = Verdict.BREAKS, "keep the key, or serve this under another name"
+        effect = "new servers run calls whose state an old server owns"
+        if is_owned:
+            effect = "old and new servers choose different owners for a call, which may fail it"
+            effect += " or split its state"
+    elif is_owned:
+        verdict = Verdict.CANNOT_TELL
+        effect = "old servers run calls whose state a new server owns, and new servers refuse"
+        effect += " streams that old clients do not send to the owner"
+        remedy = "keep state in a PerKey only once all servers have this key, and give it to the"
+        remedy += " clients of streams first"
+    else:
+        verdict, remedy = Verdict.NOTE, ""
+        effect = "old and new clients send a call to different servers, so caches miss more often"
+    problem = f"it had {old.shown_key()}, and has {new.shown_key()}: {effect}"
+    return Finding(verdict, old.name, "", "", problem, remedy)
 
 
 def _masked(own: Service, other: Service) -> Service:

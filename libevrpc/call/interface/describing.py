@@ -87,7 +87,10 @@ def describe_contract(
         errors[error.name] = Error(error.code.name, _error_fields(error, types), bases)
     types.finish()
     classes, enums = dict(sorted(types.classes.items())), dict(sorted(types.enums.items()))
-    return Service(name, methods=methods, errors=errors, classes=classes, enums=enums)
+    service = Service(name, methods=methods, errors=errors, classes=classes, enums=enums)
+    if contract.key is None:
+        return service
+    return replace(service, key=contract.key.path, spill=contract.key.spill)
 
 
 def _method(method: MethodContract, function: Callable[..., Any], types: _Types) -> Method:

@@ -12,7 +12,8 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec import UNSET
 
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""It adds declared keys. Services without one are written in format 1, which 0.4.0 reads."""
 Position = Literal["requests", "results"]
 FACTORY: Final = "<factory>"
 UNSTATED: Final = "<...>"
@@ -129,7 +130,8 @@ class Service(_Part, frozen=True):
 
     Attributes:
         kind: "undescribed" is a typed service of a server that sends no interface.
-        digest: of the definitions of a service of any other kind than "typed".
+        digest: of the definitions of a service of any other kind than "typed", without its key.
+        key, spill: as declared; empty: it has no key.
     """
 
     name: str
@@ -139,6 +141,12 @@ class Service(_Part, frozen=True):
     errors: dict[str, Error] = {}
     classes: dict[str, Class] = {}
     enums: dict[str, Enum] = {}
+    key: str = ""
+    spill: bool = False
+
+    def shown_key(self) -> str:
+        """Return the key as a program declares it."""
+        return f'key="{self.key}"' + ", spill=True" * self.spill if self.key else "no key"
 
 
 class _Interface(_Part, frozen=True):
@@ -149,7 +157,8 @@ class _Interface(_Part, frozen=True):
 def write_interface(services: Iterable[Service]) -> Any:
     """Return services in JSON's types. Their order does not depend on that in which they come."""
     ordered = sorted(services, key=lambda each: (each.name, msgspec.json.encode(each)))
-    return msgspec.to_builtins(_Interface(FORMAT, tuple(ordered)))
+    number = FORMAT if any(each.key for each in ordered) else 1
+    return msgspec.to_builtins(_Interface(number, tuple(ordered)))
 
 
 def read_interface(data: Any) -> tuple[Service, ...]:
@@ -165,7 +174,7 @@ def read_interface(data: Any) -> tuple[Service, ...]:
     try:
         # Unlike `convert`, this also refuses what is no JSON, such as half of a surrogate pair.
         interface = msgspec.json.decode(msgspec.json.encode(data), type=_Interface)
-        if interface.format != FORMAT:
+        if interface.format < 1:
             raise ValueError(f"there is no format {interface.format}")
         for service in interface.services:
             for each in _types_in(service):

@@ -60,7 +60,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
     old, old_notes = _side(given.against, given)
     names = _chosen(wanted, [*old, *new])
     new, old = ([each for each in side if each.name in names] for side in (new, old))
-    if not any(each.kind in ("typed", "undescribed") for each in (*old, *new)):
+    if not any(each.kind in ("typed", "undescribed") or each.key for each in (*old, *new)):
         raise UsageError(f"there is no typed service to compare; for one of protobuf, {USE_BUF}")
     if not old and not wanted:
         raise UsageError(f"{given.against} has no service")

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from libevrpc.call.interface.format import write_interface
+from libevrpc.call.interface.format import Service, write_interface
 from libevrpc.cli.arguments import add_client_arguments, add_target
 from libevrpc.cli.declarations import names_object
 from libevrpc.cli.descriptions import named
@@ -115,7 +115,8 @@ def _text_of(
             signatures = (f"  {each.name}{each.signature}" for each in chosen)
             blocks.append((f"{owner.name}  (plain object)", *signatures))
             continue
-        blocks += schema.blocks(name)
+        first, *used = schema.blocks(name)
+        blocks += [(*_key_lines(owner, "// "), *first) if chosen else first, *used]
         for method in chosen:
             if not method.input_type.startswith("stream "):
                 examples[f"{owner.name}/{method.name}"] = schema.example(method.input_type)
@@ -130,7 +131,11 @@ def _typed_blocks(
     def doc(text: str, indent: str) -> list[str]:
         return [(indent + line).rstrip() for line in f'"""{text}"""'.splitlines() if text]
 
-    lines = [f"{service.name}  (typed service)", *doc(service.doc, "  ")]
+    lines = [
+        f"{service.name}  (typed service)",
+        *_key_lines(service, "  # "),
+        *doc(service.doc, "  "),
+    ]
     for each in methods:
         lines += [f"  {each.name}{each.signature}", *doc(each.doc, "    ")]
     yield tuple(lines)
@@ -138,6 +143,12 @@ def _typed_blocks(
     for index, kind in enumerate(service.types):
         if index in used:
             yield tuple(kind.definition.splitlines())
+
+
+def _key_lines(service: ServiceDescription, comment: str) -> list[str]:
+    """Return the comment that shows a service's key, if it has one."""
+    declared = Service(service.name, key=service.key, spill=service.spill)
+    return [comment + declared.shown_key()] if service.key else []
 
 
 def _example(method: MethodDescription) -> Any:

@@ -14,7 +14,7 @@ from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.server.services.methods import MethodEntry, MethodTable
-from libevrpc.server.services.offers import ObjectOffer, Offer
+from libevrpc.server.services.offers import DeclaredKeys, ObjectOffer, Offer
 from libevrpc.server.services.services import service_entries
 
 if TYPE_CHECKING:
@@ -90,6 +90,7 @@ def internal_entries(
     not_ready: Callable[[], str],
     steer: Steer,
     admins: Collection[str],
+    keys: Callable[[], DeclaredKeys] = dict,
 ) -> list[MethodEntry]:
     """Make the entries of the internal service.
 
@@ -98,6 +99,7 @@ def internal_entries(
         not_ready: returns why the server is not ready.
         steer: runs on the thread `libevrpc-commands`.
         admins: the setting.
+        keys: returns the keys of the `offers`.
     """
     commands = SerialThread("libevrpc-commands")
 
@@ -112,7 +114,7 @@ def internal_entries(
         request: internal_pb2.DescribeRequest, peer: Peer
     ) -> internal_pb2.DescribeResponse | BlockingAnswer:
         served = offers()
-        response = _describe(served, request.service)
+        response = _describe(served, keys(), request.service)
         response.not_ready = not_ready()
         if request.with_interfaces and any(each.typed for each in response.services):
             return later(partial(_with_interfaces, response, dict(served)))
@@ -201,9 +203,11 @@ def types_of(method: MethodDescriptor) -> tuple[str, str]:
     )
 
 
-def whole_description(offers: dict[str, Offer]) -> internal_pb2.DescribeResponse:
+def whole_description(
+    offers: dict[str, Offer], keys: DeclaredKeys
+) -> internal_pb2.DescribeResponse:
     """Return what a server with these services answers when it is asked for all interfaces."""
-    return _with_interfaces(_describe(offers, ""), offers)
+    return _with_interfaces(_describe(offers, keys, ""), offers)
 
 
 def _with_interfaces(
@@ -216,7 +220,9 @@ def _with_interfaces(
     return response
 
 
-def _describe(offers: dict[str, Offer], wanted: str) -> internal_pb2.DescribeResponse:
+def _describe(
+    offers: dict[str, Offer], keys: DeclaredKeys, wanted: str
+) -> internal_pb2.DescribeResponse:
     names = list(offers)
     if wanted in offers:
         names = [wanted]
@@ -239,6 +245,9 @@ def _describe(offers: dict[str, Offer], wanted: str) -> internal_pb2.DescribeRes
             request, result = types_of(each)
             described.methods.add(name=each.name, input_type=request, output_type=result)
         _add_file(offer.file, files)
+    for described in response.services:
+        if key := keys.get(described.name):
+            described.key, described.spill = key.path, key.spill
     response.files.extend(files.values())
     return response
 

@@ -13,6 +13,7 @@ from libevrpc.protocols.events import Streams
 
 if TYPE_CHECKING:
     from libevrpc.call.contract import Contract
+    from libevrpc.call.keys import DeclaredKey
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,3 +54,5 @@ class ObjectOffer:
 
 
 Offer = ServiceDescriptor | ObjectOffer
+DeclaredKeys = dict[str, "DeclaredKey | None"]
+"""The keys of services by their names. A protobuf service's descriptor does not have its key."""

@@ -1,6 +1,6 @@
-"""A description that was saved in format 1 still means the service that it was saved of.
+"""A description that was saved in any format still means the service that it was saved of.
 
-`libevrpc describe unit_test.interop.compat.test_interface:Shop --json` has written the sample.
+`libevrpc describe unit_test.interop.compat.test_interface:NAME --json` has written the samples.
 """
 
 from __future__ import annotations
@@ -53,9 +53,18 @@ class Shop:
         yield Path()
 
 
+@libevrpc.service(key="user", spill=True)
+class Cache:
+    def get(self, user: str) -> int:
+        return 0
+
+
 @pytest.mark.live
-def test_format_1_is_read_and_finds_no_change(capsys: pytest.CaptureFixture[str]) -> None:
-    sample = str(Path(__file__).with_name("interface_1.json"))
-    with testing.serve(Shop()) as served:
+@pytest.mark.parametrize(("number", "kind"), [(1, Shop), (2, Cache)])
+def test_each_format_is_read_and_finds_no_change(
+    number: int, kind: type, capsys: pytest.CaptureFixture[str]
+) -> None:
+    sample = str(Path(__file__).with_name(f"interface_{number}.json"))
+    with testing.serve(kind()) as served:
         assert main(["breaking", served.address, "--against", sample, "--json"]) == 0
-    assert '"services": ["Shop"], "findings": []' in capsys.readouterr().out
+    assert f'"services": ["{kind.__name__}"], "findings": []' in capsys.readouterr().out
