@@ -157,8 +157,14 @@ class Weights:
         return self.now_s - known.since_s < self._policy.slow_start_s
 
     def configured_now(self, known: ServerWeight) -> float:
-        """Return the configured weight of a server, reduced only by its slow start."""
-        return ramped_weight(known.rating.configured, self.now_s - known.since_s, self._policy)
+        """Return the configured weight of a server, reduced only by its slow start.
+
+        It grows once a second. Otherwise the plan that ends a hand-over would begin the next one.
+        """
+        if not self.is_starting(known):
+            return known.rating.configured
+        age_s = math.floor(self.now_s - known.since_s)
+        return ramped_weight(known.rating.configured, age_s, self._policy)
 
     def is_newcomer(self, known: ServerWeight) -> bool:
         """Return whether a server counts as starting together with one that registers now."""

@@ -13,7 +13,7 @@ each slot. `next_grants` is the leader's part of these rules, and `Owner` is the
 4. A server serves a slot if a committed map names it as the owner, names no holder, and has a
    grant for its own session.
 5. A grant has a *joining stamp*. A server whose stamp changes was removed in between, even if it
-   has not seen that map, and drops its state unsaved.
+   has not seen that map. It drops its state unsaved, and begins a new session.
 
 Holds are in the map, so they survive elections. Nobody serves a slot until its holder has
 answered, so a server may skip any map.
@@ -41,7 +41,7 @@ class Claim:
     """What a server reports for one service.
 
     Attributes:
-        session: drawn anew each time that the server begins to offer the service.
+        session: drawn anew when the server begins to offer the service, or drops its state.
         wanted: False once the server gives up its slots, because it stops or is not ready.
         hold: the `Grant.hold` that it has seen last.
         busy: the slots that it has yet to release.
@@ -258,18 +258,30 @@ class Owner:
         if table is not None and self._grants and len(table.owners) == 2 * KEY_SLOTS:
             seats = zip(table.owners[0::2], table.owners[1::2], strict=True)
             self._owners = [rows[low | high << 8].address for low, high in seats]
+        was_owned = self._owned
         self._owned = sum(
             1 << slot for slot, owner in enumerate(self._owners) if owner == self._address
         )
         self._held = _held_by_any(self._grants.values())
         old, new = self.grant, self._grants.get(self._address)
         self.grant = new = new if new is not None and new.session == self._session else None
-        if old is None or (new is not None and new.joined == old.joined):
+        if old is None or (new is not None and self._follows(old, new, was_owned)):
             return self._update()
         self._served = self.closing = 0
         self.fences[:] = [0] * KEY_SLOTS
+        # Old disks may bring back a grant of this session, with a fence that stores refuse by now.
+        self._session, self.grant = self._new_session(), None
         self._update()
         return Change(dropped=True)
+
+    def _follows(self, old: Grant, new: Grant, was_owned: int) -> bool:
+        """Return whether the server was not removed, and its slots have moved by the rules.
+
+        They have not if the centers were restored from disks too recent for them to notice it.
+        """
+        taken = (self._served | self.closing) & ~(self._owned & ~self._held | new.held)
+        fence_min = old.fence + bool(self._owned & ~was_owned)
+        return new.joined == old.joined and not taken and new.fence >= fence_min
 
     def _update(self) -> Change:
         """Open and close slots as the map says; end the session once all are given up."""
