@@ -407,8 +407,9 @@ class CallTable(TableCore):
         """Apply all rules to a request; then refuse it, or `enter` and start its call."""
         host = self.host
         credentials = self.credentials
-        if request.head.service.startswith(FORWARDED_PREFIX):
-            unwrap_forwarded(request)
+        if request.head.service.startswith(FORWARDED_PREFIX) and self._unwrap(request):
+            self.admit(request)
+            return
         entry = host.methods.find(*request.head.name, request.streams)
         by_certificate = not isinstance(entry, MissingMethod) and entry.admits_certificates
         token_name = credentials.check(request, self.peer, self.poller.now_s, by_certificate)
@@ -429,6 +430,15 @@ class CallTable(TableCore):
             self.refuse(request, error)
         else:
             self._start_if_room(request, entry, token_name)
+
+    def _unwrap(self, request: Request) -> bool:
+        """Unwrap a forwarded request; return True if it may take the shortcuts of any other."""
+        unwrap_forwarded(request)
+        head = request.head
+        entry = self.host.methods.by_name.get(head.name)
+        if entry is None or type(head) is not Forwarded:
+            return False
+        return self.credentials.check_forwarded(head, entry.check_forwarder, "") == ""
 
     def _start_if_room(self, request: Request, entry: MethodEntry, token_name: str) -> None:
         """Start a call that may be made, unless its method has too many."""

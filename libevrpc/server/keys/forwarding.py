@@ -47,8 +47,8 @@ class _Relay:
     service: str
     method: str
     shape: ObjectShape | None
-    payload: bytes = b""
-    content_type: int = 0
+    payload: bytes
+    content_type: int
     streams: Streams = UNARY
     admits_certificates: bool = False
 
@@ -103,11 +103,12 @@ class Forwarder:
     ) -> None:
         """Send a call and finish it, or pass the reason to `on_returned` if it has not run."""
         entry, request = call.entry, call.request
-        relay = _Relay(entry.service, entry.method, entry.shape)
+        head = request.head
+        relay = _Relay(entry.service, entry.method, entry.shape, request.payload, head.content_type)
         call.is_forwarded = True
         try:
-            request.engine.decode(relay, request)
-            head = request.head
+            if not request.allows_shortcuts:
+                request.engine.decode(relay, request)
             reply_type = (
                 head.reply_type
                 if type(head) is Forwarded
@@ -162,7 +163,11 @@ class Forwarder:
             code = StatusCode.DEADLINE_EXCEEDED if is_late else StatusCode.UNAVAILABLE
             call.owner.finish(call, RpcError(code, text))
         elif not reply.error_code:
-            self._answer(call, relay, reply)
+            has_extras = bool(reply.user_fields or reply.attachment or reply.compress_type)
+            if has_extras or not call.request.allows_shortcuts:
+                self._answer(call, relay, reply, has_extras)
+            else:
+                call.owner.finish(call, reply.payload)
         elif _is_returned(reply):
             call.is_forwarded = False
             on_returned(reply.error_text)
@@ -173,13 +178,13 @@ class Forwarder:
             }
             call.owner.finish(call, error)
 
-    def _answer(self, call: ServerCall, relay: _Relay, reply: Reply) -> None:
+    def _answer(self, call: ServerCall, relay: _Relay, reply: Reply, has_extras: bool) -> None:
         """Pass the owner's result to the caller, with all that the handler has added to it."""
         controller = None
         result: Any = reply.payload
         callee: Any = relay
         try:
-            if reply.user_fields or reply.attachment or reply.compress_type:
+            if has_extras:
                 controller = call.new_controller()
                 controller.response_fields.update(reply.user_fields or {})
                 controller.response_attachment = reply.attachment
