@@ -72,6 +72,7 @@ nav:
           - howto/protobuf-services.md
           - howto/plain-objects.md
           - howto/serving.md
+          - howto/keys.md
           - howto/free-threading.md
           - howto/asyncio.md
           - howto/streaming.md

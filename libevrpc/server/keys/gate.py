@@ -25,7 +25,7 @@ _Around = Callable[[ServerCall, Any], Any]
 class Gate:
     """Counts the visits of one service's slots, and keeps slow keys from taking all workers.
 
-    A key always gets one worker. The further calls of all keys together get half of the workers,
+    A key always gets one worker. The further calls of all keys together get fewer than half of them,
     and the rest wait in the *line* of their key, without a thread, until one of its calls returns.
     Streams and async calls have no line. Thread-safe.
 
@@ -54,7 +54,7 @@ class Gate:
         self._policy = policy
         self._line_max = line_max
         self._detour = detour
-        self._spare_workers = workers // 2
+        self._spare_workers = (workers - 1) // 2
         self.workers: dict[object, int] = {}
         self.lines: dict[object, OrderedDict[ServerCall, int]] = {}
 

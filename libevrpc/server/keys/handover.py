@@ -80,14 +80,18 @@ class Handover:
                 calls = self._cut_off({slot for slot in late if self._slots.visits[slot]})
                 lost = self._save_idle(late, now_s)
                 self._forget(lost, reason)
-                entries, visits = self._slots.entries, self._slots.visits
-                done = [slot for slot in self.closed if not (slot in entries or visits[slot])]
             self._report(calls, lost, reason)  # first: a stop ends as soon as all is released
             with self._slots.lock:
-                if done := [slot for slot in done if self.closed.pop(slot, None) is not None]:
-                    self._release(sum(1 << slot for slot in done))
+                self._release_empty()
             if self.closed:
                 threading.Event().wait(LOOK_S)
+
+    def _release_empty(self) -> None:
+        entries, visits = self._slots.entries, self._slots.visits
+        if done := [slot for slot in self.closed if not (slot in entries or visits[slot])]:
+            for slot in done:
+                del self.closed[slot]
+            self._release(sum(1 << slot for slot in done))
 
     def _save_idle(self, late: Collection[int], now_s: float) -> list[Entry]:
         """Begin the saves of the slots without calls; return the values to abandon."""
