@@ -25,7 +25,12 @@ GentleFault = Literal["close", "stall", "long_stall", "overload", "sigstop", "si
 """What must not fail a call with a long deadline, unless its own client is closed."""
 HarshFault = Literal["cut", "sigkill"]
 """What may fail the calls that it hits."""
-Fault = Literal[CallFault, GentleFault, HarshFault]
+Steering = Literal["drain", "weight", "unready"]
+"""What moves keys as planned, like a stop."""
+Silence = Literal["freeze", "cut_off"]
+"""What lasts until the center has removed a server."""
+Fault = Literal[CallFault, GentleFault, HarshFault, Steering, Silence]
+Protocol = Literal["prpc", "grpc", "http", "mprpc", "tinyrpc", "geerpc-http"]
 Backlog = Literal["thread", "task", "batch", "abandoned"]
 
 MIB = 2**20
@@ -46,6 +51,9 @@ class Setup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         unsent: how many of the longest messages fill a connection.
         long_bytes: the size of the longest messages.
         delay_s: the delay of the link in each direction.
+        counters: the seed counts by key, at two servers with a center or at one process alone.
+        protocols: those in which it counts.
+        async_store: the counters' `load` and `save` are async.
     """
 
     seed: int
@@ -81,6 +89,14 @@ class Setup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     delay_s: float = 0.0
     batch_wait_s: float = 0.0
     switch_s: float = 0.0
+    counters: Literal["centers", "alone"] | None = None
+    protocols: tuple[Protocol, ...] = ("prpc",)
+    async_store: bool = False
+
+    @property
+    def is_harsh(self) -> bool:
+        """Whether a fault may fail calls, or lose the changes that were not saved."""
+        return any(each in get_args(HarshFault) + get_args(Silence) for each in self.faults)
 
     def changed(self, changes: Mapping[str, Any]) -> Setup:
         """Return a copy with other values.
@@ -146,6 +162,20 @@ def draw(seed: int) -> Setup:
         switch_s=dice.maybe(0.3, 0.0002),
     )
     if setup.backlog is None:
-        return setup
+        return with_counters(setup, dice) if dice.chance(0.25) else setup
     # A limit would refuse the backlog, and few workers need few calls to be busy for long.
     return setup.changed({"limit": 0, "server_places": 0, "workers": setup.workers or 4})
+
+
+def with_counters(setup: Setup, dice: Dice) -> Setup:
+    """Return a setup that counts by key, without the limits that would refuse its calls."""
+    changes: dict[str, Any] = dict.fromkeys(["limit", "server_places", "client_places"], 0)
+    changes |= {"unsent": 0, "seconds": 6, "async_store": dice.chance(0.5), "counters": "centers"}
+    planned: tuple[Fault, ...] = ("deadline", "sigstop", "sigterm", "sighup", *get_args(Steering))
+    harsh: tuple[Fault, ...] = (*get_args(HarshFault), *get_args(Silence))
+    if not setup.processes and dice.chance(0.15):
+        changes["counters"], planned, harsh = "alone", planned[:3], ("sigkill",)
+    changes["faults"] = dice.some(planned) + (dice.some(harsh) if dice.chance(0.35) else ())
+    protocols = get_args(Protocol)  # Only the first three can carry a token.
+    changes["protocols"] = dice.some(protocols[:3] if setup.tokens else protocols)
+    return setup.changed(changes)

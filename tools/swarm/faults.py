@@ -18,7 +18,7 @@ from swarm.jobs import Job
 from swarm.nodes import Node
 from swarm.server import Control
 from swarm.service import BATCH_SIZE, SCARCE_PLACES
-from swarm.stage import stage
+from swarm.stage import EXPIRY_S, stage
 
 BACKLOG_S = 7
 """Longer than the 5 s for which a stop waits for its threads in any case."""
@@ -31,12 +31,13 @@ STALLED_SLEEP_S = 0.6
 STALLED_TIMEOUT_S = 0.8
 """Above `STALLED_SLEEP_S`, so the server's own deadline does not stop a call that arrives late."""
 STALL_AFTER_EXPIRY_S = 0.3
+SILENCE_S = 2 * EXPIRY_S
 
 
 class Faults:
     """Plays the faults of a seed. One asyncio loop."""
 
-    def __init__(self, nodes: list[Node], callers: Callers) -> None:
+    def __init__(self, nodes: list[Node], callers: Callers | None = None) -> None:
         self._nodes = nodes
         self._callers = callers
         self._dice = Dice(f"{stage().setup.seed}/faults")
@@ -62,6 +63,7 @@ class Faults:
         began_s, killed = time.monotonic(), 0
         match fault:
             case "close":
+                assert self._callers is not None
                 await self._callers.replace_a_client(self._dice)
             case "stall":
                 with node.relay.stalled():
@@ -72,11 +74,22 @@ class Faults:
                 await asyncio.to_thread(self._flood, self._dice.choice(node.addresses))
             case "cut":
                 node.relay.cut()
-            case "sigstop":
+            case "sigstop" | "freeze":
                 frozen = self._dice.choice(node.serving_pids())
                 os.kill(frozen, signal.SIGSTOP)
-                await asyncio.sleep(self._dice.choice([0.1, 0.5, 1.5]))
+                pause_s = SILENCE_S if fault == "freeze" else self._dice.choice([0.1, 0.5, 1.5])
+                await asyncio.sleep(pause_s)
                 os.kill(frozen, signal.SIGCONT)
+            case "cut_off":
+                node = self._nodes[0]
+                with node.center_relay.stalled():
+                    await asyncio.sleep(SILENCE_S)
+            case "drain" | "weight" | "unready":
+                address = self._dice.choice(node.addresses)
+                async with aio.RpcClient(address, **stage().direct_settings()) as client:
+                    await client.proxy(Control).steer(fault, True)
+                    await asyncio.sleep(self._dice.choice([0.02, 0.3, 1.0]))
+                    await client.proxy(Control).steer(fault, False)
             case "sigterm":
                 await node.stop()
                 await node.start()

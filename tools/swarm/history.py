@@ -11,10 +11,12 @@ from typing import Literal
 
 import msgspec
 
-from swarm.drawing import LONG_S, Fault, Method, Service, Style
+from swarm.drawing import LONG_S, Fault, Method, Protocol, Service, Style
 
 LEFT = "LEFT"
 """The status of a call whose caller has dropped its stream or cancelled its task."""
+WRITE_THROUGH = "through"
+"""Begins the keys whose counts are written in each call. The others are written by `save`."""
 
 
 class Began(msgspec.Struct, tag=True):
@@ -45,6 +47,8 @@ class Called(msgspec.Struct, tag=True):
         fails: the handler was told to fail.
         cancels: the caller was going to cancel the call.
         closed: the closing of its client had begun when the call ended.
+        key, answer: of a call to a counter.
+        routed: its client follows the center's map, and thus knows the owners.
     """
 
     name: str
@@ -64,6 +68,10 @@ class Called(msgspec.Struct, tag=True):
     text: str = ""
     received: int = 0
     closed: bool = False
+    protocol: Protocol = "prpc"
+    key: str = ""
+    answer: int = 0
+    routed: bool = False
 
     @property
     def is_patient(self) -> bool:
@@ -79,6 +87,20 @@ class Called(msgspec.Struct, tag=True):
     def sends_stream(self) -> bool:
         """Whether the requests are a stream."""
         return self.method.endswith(("up", "both"))
+
+
+class Used(msgspec.Struct, tag=True):
+    """A key's load has begun, the call `name` has added to it, or its save is done.
+
+    The last event of each key has the count that is `stored` after all servers have stopped.
+    """
+
+    what: Literal["load", "add", "save", "stored"]
+    key: str
+    pid: int = 0
+    count: int = 0
+    fence: int = 0
+    name: str = ""
 
 
 class Struck(msgspec.Struct, tag=True):
@@ -98,7 +120,7 @@ class Violation(msgspec.Struct, tag=True):
     text: str
 
 
-Event = Began | Finished | Called | Struck | Violation
+Event = Began | Finished | Called | Used | Struck | Violation
 
 
 class History:

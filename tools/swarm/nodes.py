@@ -15,7 +15,7 @@ from launch.process import Process, ServiceError
 from swarm.drawing import LONG_S
 from swarm.relay import Relay
 from swarm.server import NODE_VARIABLE
-from swarm.stage import stage
+from swarm.stage import CENTER_PORT, stage
 
 STOP_S = 25.0
 """Longest graceful stop. It is above any backlog, and below `drain_s`, which no stop needs."""
@@ -31,6 +31,7 @@ class Node:
         ports = stage().ports(number)
         self.relay = Relay(stage().relay_host, stage().host, ports, stage().setup.delay_s)
         self.relay_address = f"{stage().relay_host}:{ports[0]}"
+        self.center_relay = Relay(stage().relay_host, stage().host, [CENTER_PORT], 0)
         words = [sys.executable, "-m", "libevrpc", "serve", "swarm.server:make_server"]
         self._process = Process(
             [*words, "--log-level", "warning"],

@@ -10,11 +10,12 @@ import gc
 import sys
 
 from swarm.callers import Callers
+from swarm.counting import count
 from swarm.faults import Faults
 from swarm.nodes import Node
 from swarm.probes import Probe, check_own_holdings
 from swarm.server import process_holdings
-from swarm.stage import NODES, stage
+from swarm.stage import stage
 
 
 async def play(nodes: list[Node]) -> None:
@@ -49,9 +50,9 @@ async def main() -> None:
     if stage().setup.switch_s:
         sys.setswitchinterval(stage().setup.switch_s)
     gc.freeze()  # This keeps the collections of `process_holdings` short.
-    nodes = [Node(number) for number in NODES]
+    nodes = [Node(number) for number in stage().nodes]
     try:
-        await play(nodes)
+        await (count if stage().setup.counters else play)(nodes)
     finally:
         for node in nodes:
             node.kill_all()

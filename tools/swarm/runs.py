@@ -13,6 +13,7 @@ from launch.process import Process, ServiceError
 
 import libevrpc
 from swarm.checks import check_history, check_log
+from swarm.counter_checks import check_counters
 from swarm.drawing import Setup
 from swarm.history import Called, Violation, read_history
 from swarm.stage import FOLDER_VARIABLE, prepare_folder
@@ -42,7 +43,8 @@ def run(setup: Setup, folder: Path) -> Result:
     failures = run_player(setup, folder)
     events = read_history(folder / "history")
     # Without the end of a history, the checks would report all work that was under way.
-    violations = failures or check_history(setup, events)
+    check = check_counters if setup.counters else check_history
+    violations = failures or check(setup, events)
     if failures:
         violations += [each for each in events if isinstance(each, Violation)]
     for log in sorted(folder.glob("*.log")):

@@ -8,7 +8,8 @@ import threading
 
 import libevrpc
 from libevrpc import RpcServer
-from swarm.drawing import LONG_S, MIB
+from swarm.counters import TALLY, Counter, ProtobufCounter
+from swarm.drawing import LONG_S, MIB, Steering
 from swarm.protobuf_service import DESCRIPTOR, ProtobufSwarm
 from swarm.service import Swarm, onward_clients
 from swarm.stage import stage
@@ -83,14 +84,31 @@ class Control:
     async def release(self) -> None:
         self._released.set()
 
+    async def steer(self, change: Steering, is_on: bool) -> None:
+        """Make a planned change, or undo it."""
+        if change == "unready":
+            self._server.set_ready(not is_on)
+        elif change == "weight":
+            await asyncio.to_thread(self._server.set_weight, 4 if is_on else None)
+        elif is_on:
+            await asyncio.to_thread(self._server.drain, force=True)
+        else:
+            await asyncio.to_thread(self._server.resume)
+
 
 def make_server() -> RpcServer:
     """Return the server of the node that the environment names."""
-    port = stage().ports(int(os.environ[NODE_VARIABLE]))[0]
-    server = RpcServer(f"{stage().host}:{port}", **stage().server_settings())
-    typed = Swarm()
-    server.add_object(typed)
-    server.add_service(ProtobufSwarm(typed), DESCRIPTOR, inline=["inline"])
+    node = int(os.environ[NODE_VARIABLE])
+    address, settings = f"{stage().host}:{stage().ports(node)[0]}", stage().server_settings()
+    if stage().setup.counters:
+        server = RpcServer(address, **settings, **stage().counter_settings(node))
+        server.add_object(Counter())
+        server.add_service(ProtobufCounter(), TALLY, key="root")
+    else:
+        server = RpcServer(address, **settings)
+        typed = Swarm()
+        server.add_object(typed)
+        server.add_service(ProtobufSwarm(typed), DESCRIPTOR, inline=["inline"])
     server.add_object(Control(server))
     gc.freeze()  # This keeps the collections of `process_holdings` short.
     return server

@@ -21,9 +21,11 @@ from swarm.history import Event, History, Violation
 FOLDER_VARIABLE = "SWARM_FOLDER"
 PLAYER_VARIABLE = "SWARM_PLAYER_PID"
 IDENTITIES = "ab"
-NODES = (0, 1)
 FIRST_PORT = 14000
 """Below the ports that `launch.process.free_ports` gives to other programs."""
+CENTER_PORT = 14900
+EXPIRY_S = 1.5
+"""After this silence, the center of a seed with harsh faults removes a server."""
 TLS_NAME = "swarm"
 INTERCEPTED: ContextVar[str | None] = ContextVar("intercepted", default=None)
 """The name of the call, as the server's interceptor has read it from the metadata."""
@@ -39,10 +41,13 @@ def prepare_folder(folder: Path, setup: Setup) -> None:
     (folder / "setup.json").write_bytes(msgspec.json.encode(setup))
     (folder / "history").touch()
     if setup.tls:
-        words = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes"]
-        words += ["-subj", f"/CN={TLS_NAME}", "-addext", f"subjectAltName=DNS:{TLS_NAME}"]
-        words += ["-keyout", "tls.pem", "-out", "tls.pem"]
-        subprocess.run(words, cwd=folder, check=True, capture_output=True)
+        names = {"tls": TLS_NAME} | {each: each for each in IDENTITIES if setup.counters}
+        for stem, name in names.items():
+            words = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes"]
+            words += ["-subj", f"/CN={name}", "-addext", f"subjectAltName=DNS:{name}"]
+            words += ["-keyout", f"{stem}.pem", "-out", f"{stem}.pem"]
+            subprocess.run(words, cwd=folder, check=True, capture_output=True)
+        (folder / "all.pem").write_text("".join((folder / f"{n}.pem").read_text() for n in names))
 
 
 class Stage:
@@ -58,6 +63,7 @@ class Stage:
         self.setup = msgspec.json.decode((folder / "setup.json").read_bytes(), type=Setup)
         self.host = str(IPv4Address("127.128.0.0") + player_pid)
         self.relay_host = str(IPv4Address("127.192.0.0") + player_pid)
+        self.nodes = range(1 if self.setup.counters == "alone" else 2)
         self._history = History(folder / "history")
 
     def record(self, event: Event) -> None:
@@ -103,6 +109,20 @@ class Stage:
             settings["asyncio_reads"] = setup.asyncio_reads
         return settings
 
+    def counter_settings(self, node: int) -> dict[str, Any]:
+        """Return the further keyword arguments of a server with counters."""
+        setup = self.setup
+        # With this file, callers need certificates, whose names a forwarded call has to keep.
+        settings = without_zeros(tls_ca_file=setup.tls and str(self.folder / "all.pem"))
+        if setup.counters == "centers":
+            # Only the first server can be cut off, since the center has one relay.
+            host = self.relay_host if "cut_off" in setup.faults and node == 0 else self.host
+            settings |= {"registry": f"center://{host}:{CENTER_PORT}", "registry_tls": "off"}
+            settings["report_s"] = 0.25
+        if "cut" in setup.faults:
+            settings["advertise"] = f"{self.relay_host}:{self.ports(node)[0]}"
+        return settings
+
     def direct_settings(self, identity: str = IDENTITIES[0]) -> dict[str, Any]:
         """Return the keyword arguments of a client that calls one process over one connection."""
         setup = self.setup
@@ -112,6 +132,8 @@ class Stage:
             connect_timeout_s=10,
             wire=setup.grpc and "grpc",
             tls_ca_file=setup.tls and str(self.folder / "tls.pem"),
+            tls_cert_file=setup.tls and setup.counters and str(self.folder / f"{identity}.pem"),
+            registry_tls=setup.counters and "off",
             tls_server_name=setup.tls and TLS_NAME,
             token_file=setup.tokens and str(self.folder / f"{identity}.token"),
         )
@@ -139,7 +161,7 @@ class Stage:
         # A relay would hide that the port of a restarting child is closed.
         forbids_relay = self._spreads() and "sighup" in faults
         host = self.relay_host if needs_relay and not forbids_relay else self.host
-        return "list://" + ",".join(f"{host}:{self.ports(node)[0]}" for node in NODES)
+        return "list://" + ",".join(f"{host}:{self.ports(node)[0]}" for node in self.nodes)
 
     def _spreads(self) -> bool:
         return bool(self.setup.processes) and self.setup.spread and not self.setup.grpc

@@ -9,8 +9,19 @@ import pytest
 from msgspec import ValidationError
 from msgspec.structs import fields, replace
 from swarm.checks import check_history, check_log
-from swarm.drawing import Backlog, Edition, Fault, Method, Service, Setup, Style, draw
-from swarm.history import Began, Called, Event, Finished, History, Struck, Violation, read_history
+from swarm.counter_checks import check_counters
+from swarm.drawing import Backlog, Edition, Fault, Method, Protocol, Service, Setup, Style, draw
+from swarm.history import (
+    Began,
+    Called,
+    Event,
+    Finished,
+    History,
+    Struck,
+    Used,
+    Violation,
+    read_history,
+)
 from swarm.runs import run
 
 PLAIN = Setup(seed=0)
@@ -60,6 +71,7 @@ def test_each_feature_is_on_in_some_seeds_and_off_in_others() -> None:
         "methods": Method,
         "styles": Style,
         "faults": Fault,
+        "protocols": Protocol,
     }.items():
         for value in get_args(kind):
             assert {value in getattr(each, name) for each in setups} == {False, True}, value
@@ -171,15 +183,81 @@ def test_errors_and_abandoned_work_in_a_log_are_reported() -> None:
     assert other.text.endswith("other")
 
 
+# -- counters ---------------------------------------------------------------------------
+
+PLANNED = replace(PLAIN, counters="centers", faults=("sigterm",))
+HARSH = replace(PLANNED, faults=("freeze",))
+STOP = replace(CUT, fault="sigterm")
+NO_OWNER = {"status": "UNAVAILABLE", "text": "no server of Counter serves the key"}
+MISDIRECTED = {"status": "UNAVAILABLE", "text": "a stream is not forwarded"}
+
+
+def counted(story: str, key: str = "saved") -> list[Event]:
+    """Return the events of a key, each written as `WHAT PID NUMBER`. Each add is answered."""
+    events: list[Event] = []
+    for place, step in enumerate(story.split(", ")):
+        what, pid, number = step.split()
+        field = "fence" if what == "load" else "count"
+        events.append(Used(what, key, int(pid), name=f"a{place}", **{field: int(number)}))
+        if what == "add":
+            events.append(call(f"a{place}", key=key, answer=int(number)))
+    return events
+
+
+ONE = counted("load 1 5, add 1 1, save 1 1")
+MOVED = "load 1 5, add 1 1, save 1 1, load 2 6, add 2 2, save 2 2, stored 0 2"
+LOST = "load 1 5, add 1 1, load 2 6, add 2 1, stored 0 1"
+
+
+@pytest.mark.parametrize(
+    ("kind", "setup", "events"),
+    [
+        (None, PLANNED, counted(MOVED)),
+        (None, PLANNED, counted("load 1 5, save 1 0, load 1 5, save 1 0, stored 0 0")),
+        ("load before the save", PLANNED, counted(LOST)),
+        ("stored before the save", PLANNED, counted("load 1 5, stored 0 0")),
+        ("add without a load", PLANNED, counted("load 1 5, add 2 1")),
+        ("save without a load", PLANNED, counted("load 1 5, save 1 0, save 1 0")),
+        ("wrong count", PLANNED, counted(MOVED.replace("add 2 2", "add 2 1"))),
+        ("wrong count", PLANNED, counted(MOVED.replace("stored 0 2", "stored 0 1"))),
+        ("fence went back", PLANNED, counted(MOVED.replace("load 2 6", "load 2 4"))),
+        ("two owners with one fence", HARSH, counted(MOVED.replace("load 2 6", "load 2 5"))),
+        (None, HARSH, counted(LOST)),
+        (None, HARSH, counted(MOVED, "through")),
+        ("acknowledged increment lost", HARSH, counted(LOST, "through")),
+        ("acknowledged increment lost", HARSH, counted("add 1 1, stored 0 0", "through")),
+        ("increment doubled", HARSH, counted("add 1 1, stored 0 2", "through")),
+        ("ran twice", HARSH, [*ONE, Used("add", "saved", 2, 1, name="a1")]),
+        ("answer without a run", HARSH, [call(answer=1)]),
+        ("one-way call lost", PLANNED, [call(style="oneway"), STOP]),
+        (None, HARSH, [call(style="oneway"), call("a2", **BROKEN)]),
+        ("failed with INTERNAL", HARSH, [call(status="INTERNAL")]),
+        ("failed with UNAVAILABLE", PLANNED, [call(**BROKEN), STOP]),
+        (None, PLANNED, [call(**BROKEN, protocol="http"), STOP]),
+        ("failed with UNAVAILABLE", PLANNED, [call(**BROKEN, protocol="http")]),
+        ("failed with UNAVAILABLE", PLANNED, [call(**NO_OWNER, protocol="http"), STOP]),
+        (None, PLANNED, [call(**NO_OWNER, timeout_s=1)]),
+        (None, PLANNED, [call(**MISDIRECTED, method="down")]),
+    ],
+)
+def test_a_history_of_counters_is_judged(
+    kind: str | None, setup: Setup, events: list[Event]
+) -> None:
+    assert [each.kind for each in check_counters(setup, events)] == ([kind] if kind else [])
+
+
 # -- seeds ------------------------------------------------------------------------------
+
+
+needs_programs = pytest.mark.skipif(
+    sys.platform != "linux" or not shutil.which("openssl"), reason="needs Linux and openssl"
+)
 
 
 @pytest.mark.live
 @pytest.mark.slow
 @pytest.mark.timeout(240)
-@pytest.mark.skipif(
-    sys.platform != "linux" or not shutil.which("openssl"), reason="needs Linux and openssl"
-)
+@needs_programs
 @pytest.mark.parametrize("seed", [32, 41, 223])
 def test_a_seed_has_no_violation(seed: int, tmp_path: Path) -> None:
     """The seeds have an overload with cut links, gRPC with TLS and limits, and a backlog.
@@ -190,3 +268,28 @@ def test_a_seed_has_no_violation(seed: int, tmp_path: Path) -> None:
     result = run(draw(seed), tmp_path)
     assert result.violations == []
     assert any(each.role == "load" and each.status == "OK" for each in result.calls)
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+@needs_programs
+def test_counters_stay_right_in_each_protocol_with_tls_and_several_processes(
+    tmp_path: Path,
+) -> None:
+    protocols, faults = get_args(Protocol), ("sighup", "drain")
+    setup = replace(PLANNED, tls=True, processes=2, protocols=protocols, faults=faults)
+    result = run(setup, tmp_path)
+    assert result.violations == []
+    assert {each.protocol for each in result.calls if each.answer} == {*protocols}
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+@needs_programs
+def test_the_counts_that_a_crash_loses_are_reported_if_it_counts_as_planned(tmp_path: Path) -> None:
+    setup = replace(PLAIN, counters="alone", faults=("sigkill",), seconds=0.5)
+    assert run(setup, tmp_path).violations == []
+    found = check_counters(replace(setup, faults=()), read_history(tmp_path / "history"))
+    assert "load before the save" in {each.kind for each in found}
