@@ -25,9 +25,9 @@ _Around = Callable[[ServerCall, Any], Any]
 class Gate:
     """Counts the visits of one service's slots, and keeps slow keys from taking all workers.
 
-    A key always gets one worker. The further calls of all keys together get fewer than half of them,
-    and the rest wait in the *line* of their key, without a thread, until one of its calls returns.
-    Streams and async calls have no line. Thread-safe.
+    A key always gets one worker. The further calls of all keys together get fewer than half of the
+    workers. The rest wait in the *line* of their key, without a thread, until one of its calls
+    returns. Streams and async calls have no line. Thread-safe.
 
     Args:
         workers, line_max: the settings `workers` and `queue_max`.
