@@ -117,9 +117,9 @@ class KeyedTables:
         # A suspect could not hand over its slots, and a new leader lacks the configured weights.
         waits = bool(suspects) or not up or not self._unreported.isdisjoint(members)
         starting = {each.entry.address for each in up if self._weights.is_starting(each)}
-        if old is not None and old.members == members and not (waits or starting):
-            if self._settled.get(service) == (old, weights):
-                return old, True
+        is_steady = not (waits or starting) and self._settled.get(service) == (old, weights)
+        if old is not None and old.members == members and is_steady:
+            return old, True
         weights = weights or dict.fromkeys(members, 1.0)  # nobody can take the slots
         before = None if old is None else Assigned(old.members, old.owners)
         loans = self._loans.get(service, {})

@@ -110,7 +110,7 @@ class SlotPlanner:
         for address, entry in self._weights.touched.items():
             old = previous.rows.get(address)
             if entry and old and has_ownership(old.tags):
-                entry = self._with_grants(entry, grants_in(old.tags))  # noqa: PLW2901
+                entry = self._with_grants(entry, grants_in(old.tags))
             new = entry and _row_of(entry, self._weights.known.get(address), old)
             before = set(old.services if old else ())
             after = set(new.services if new else ())

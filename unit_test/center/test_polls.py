@@ -20,6 +20,7 @@ from center.serving.served_snapshot import ServedSnapshot
 from center.serving.service import CenterService
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
+from libevrpc.cluster.ownership import Grant
 from libevrpc.gen.center_pb2 import PullRequest
 
 WAIT_S = 10.0
@@ -347,6 +348,18 @@ def test_the_first_map_of_an_epoch_goes_out_at_once_where_servers_have_changed()
     lose_leader(fleet)
     regain_leader(fleet, 2, address="other:1")
     assert (of_a.replies.qsize(), of_b.replies.qsize()) == (1000, long_polls.TURN_CLIENTS)
+
+
+def test_a_hand_over_goes_to_owners_at_once_and_to_clients_in_turns() -> None:
+    fleet, owner = Fleet(), Mock()
+    clients = fleet.wait("A", count=3 * long_polls.TURN_CLIENTS)
+    service = CenterService(lambda: fleet.snapshot, fleet.clients, Mock(), Mock(), lambda: 0.0)
+    request = PullRequest(service="A", cluster_id="c", epoch=1, version=1, wait_ms=25_000)
+    request.is_owner = True
+    assert service.pull(request, owner) is None
+    fleet.publish(tags=(Grant("s", True, 1, 1, 2, 0b1).tag("A"),))
+    assert owner.defer().reply.call_args.args[0].map
+    assert clients.replies.qsize() == long_polls.TURN_CLIENTS
 
 
 def test_a_client_may_begin_to_wait_during_a_short_election() -> None:

@@ -11,6 +11,7 @@ from center.core.messages import Report
 from center.serving import reports
 from libevrpc import RpcError
 from libevrpc.cluster.clustermap import ServerEntry, ServerState
+from libevrpc.cluster.ownership import Claim, Grant
 from libevrpc.gen.center_pb2 import GoodbyeRequest
 from libevrpc.testing import Controller
 from unit_test.center.reporting import ADDRESS, LoneService
@@ -64,6 +65,25 @@ def test_a_report_is_not_repeated_while_the_map_disagrees(center, caller, other)
     center.publish(replace(ROW, **other))
     center.report(caller)
     assert not center.events[-1].repeated
+
+
+@pytest.mark.parametrize(
+    ("published", "outdated"),
+    [
+        (("red", Grant("k", True, 1, 2, 3, 0b1).tag("Stock")), False),
+        (("red", Grant("k", False, 1, 1).tag("Stock")), True),
+        (("red", Grant("earlier", True, 1, 1).tag("Stock")), True),
+        (("blue", Grant("k", True, 1, 1).tag("Stock")), True),
+        (("red",), True),
+    ],
+)
+def test_a_claim_counts_as_published_once_the_map_has_its_grant(
+    center, caller, published, outdated
+):
+    center.publish(replace(ROW, tags=published))
+    for _ in range(2):
+        assert center.report(caller, tags=("red", Claim("k").tag("Stock"))).outdated is outdated
+    assert center.events[-1].repeated is not outdated
 
 
 def test_a_server_that_waits_for_its_first_map_is_registered_once(center, caller):

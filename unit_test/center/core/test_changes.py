@@ -7,7 +7,9 @@ import pytest
 from center.core.changes import GONE_MAX, STEPS_KEPT, VERSIONS_KEPT, Changes
 from center.core.map_state import MapState
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
+from libevrpc.cluster.ownership import Grant
 
+GRANT = Grant("s", True, 1, 1).tag("A")
 A, B = ServerEntry("a:1", ("A",)), ServerEntry("b:1", ("B",))
 TABLES = ServiceTable(("A",), (0,), bytes(2)), ServiceTable(("B",), (1,), bytes(2))
 FIRST = ClusterMap("c", 1, 1, (A, B), TABLES)
@@ -34,6 +36,8 @@ def with_a(version=2, **fields):
         (replace(with_a(), tables=(replace(TABLES[0], owners=bytes(4)), TABLES[1])), True, False),
         (with_a(state=ServerState.DRAINING), True, True),
         (with_a(tags=("red",)), True, True),
+        (with_a(tags=(GRANT,)), True, False),
+        (with_a(tags=("red", GRANT)), True, True),
         (with_a(address="c:1"), True, True),
         (ClusterMap("c", 1, 2, (B,), (replace(TABLES[1], members=(0,)),)), True, True),
     ],
