@@ -8,5 +8,6 @@ crash at any step. A seed decides the whole scenario, so it can be played again 
 * `world`: time, disks, the network between centers, the trace.
 * `centers`, `servers_and_clients`: the processes; `cluster`: all of them, and the operator.
 * `checker`: the events that checkers watch; `invariants`: one checker per invariant.
+* `keyed_servers`, `key_invariants`: servers that own keys, and what must hold for them.
 * `play`: the phases of one scenario; `__main__`: the program, which also makes scenarios smaller.
 """

@@ -13,8 +13,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from center.sim.generator import draw_scenario
-from center.sim.play import Outcome, play, play_seed
+from center.sim.generator import draw_keyed_scenario, draw_scenario
+from center.sim.play import Outcome, play, play_keyed_seed, play_seed
 from center.sim.scenario import AccessCut, ClientCrash, Fault, Scenario, ServerCrash, ServerLeave
 from center.sim.world import Trace
 from libevrpc.clock import monotonic_s
@@ -36,6 +36,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first one (0)")
     parser.add_argument("--jobs", type=int, default=2, metavar="N", help="processes (2)")
     parser.add_argument("--seed", type=int, metavar="SEED", help="play only this one")
+    parser.add_argument("--keys", action="store_true", help="scenarios in which servers own keys")
     parser.add_argument("--trace", action="store_true", help="with --seed: print what happens")
     parser.add_argument(
         "--shrink",
@@ -54,19 +55,18 @@ def main(arguments: list[str] | None = None) -> int:
         if not (ROOT / MUTATIONS).exists():
             parser.error(f"--mutants needs a source checkout of libevrpc: {MUTATIONS} is missing")
         return find_mutations(seeds, given.jobs)
-    if given.seed is not None and given.shrink:
-        return shrink_one(given.seed, traced=given.trace)
-    if given.seed is not None:
-        return play_one(given.seed, traced=given.trace)
-    return play_many(seeds, given.jobs)
+    if given.seed is None:
+        return play_many(seeds, given.jobs, keyed=given.keys)
+    scenario = (draw_keyed_scenario if given.keys else draw_scenario)(given.seed)
+    return (shrink_one if given.shrink else play_one)(scenario, traced=given.trace)
 
 
 # Playing seeds ------------------------------------------------------------------------------------
 
 
-def play_one(seed: int, *, traced: bool) -> int:
-    """Play one seed, and print its trace if wanted; return 1 if it failed."""
-    return 1 if played(draw_scenario(seed), traced=traced).violation is not None else 0
+def play_one(scenario: Scenario, *, traced: bool) -> int:
+    """Play one scenario, and print its trace if wanted; return 1 if it failed."""
+    return 1 if played(scenario, traced=traced).violation is not None else 0
 
 
 def played(scenario: Scenario, *, traced: bool) -> Outcome:
@@ -79,12 +79,12 @@ def played(scenario: Scenario, *, traced: bool) -> Outcome:
     return outcome
 
 
-def play_many(seeds: range, jobs: int) -> int:
+def play_many(seeds: range, jobs: int, *, keyed: bool) -> int:
     """Play seeds in several processes; return 1 if any failed."""
     began_s = monotonic_s()
     failed: list[Outcome] = []
     leader_after_s: list[float] = []
-    for outcome in outcomes(seeds, jobs):
+    for outcome in outcomes(seeds, jobs, keyed=keyed):
         if outcome.leader_after_s is not None:
             leader_after_s.append(outcome.leader_after_s)
         if outcome.violation is not None:
@@ -100,18 +100,20 @@ def play_many(seeds: range, jobs: int) -> int:
         f" {rate:.0f} scenarios/s{leader}"
     )
     if failed:
-        print(f"to make it smaller: python -m center.sim --seed {failed[0].seed} --shrink")
+        chosen = f"{'--keys ' * keyed}--seed {failed[0].seed}"
+        print(f"to make it smaller: python -m center.sim {chosen} --shrink")
     return 1 if failed else 0
 
 
-def outcomes(seeds: range, jobs: int) -> Iterator[Outcome]:
+def outcomes(seeds: range, jobs: int, *, keyed: bool = False) -> Iterator[Outcome]:
     """Yield the outcome of every seed, in order."""
+    play_each = play_keyed_seed if keyed else play_seed
     if jobs == 1:
-        yield from map(play_seed, seeds)
+        yield from map(play_each, seeds)
         return
     # From Python 3.14 on, the workers are not forks of this process, and lack this module.
     with ProcessPoolExecutor(jobs) as pool:
-        yield from pool.map(play_seed, seeds, chunksize=CHUNK)
+        yield from pool.map(play_each, seeds, chunksize=CHUNK)
 
 
 def verdict(outcome: Outcome) -> str:
@@ -161,9 +163,8 @@ REPLACEABLE = (
 """Attributes that are set to their default if the scenario still fails."""
 
 
-def shrink_one(seed: int, *, traced: bool) -> int:
-    """Print the smallest scenario that fails like a seed, as Python; return 1 if it fails."""
-    whole = draw_scenario(seed)
+def shrink_one(whole: Scenario, *, traced: bool) -> int:
+    """Print the smallest scenario that fails like `whole`, as Python; return 1 if it fails."""
     small = shrink(whole)
     if played(small, traced=traced).violation is None:
         return 0
@@ -228,7 +229,8 @@ def _simplifications(scenario: Scenario) -> Iterator[dict[str, Any]]:
     """Yield changes of single attributes that make a scenario simpler."""
     faults = scenario.faults
     yield {"clients": 0, "faults": _without(faults, ClientCrash, AccessCut)}
-    yield {"servers": 0, "faults": _without(faults, ServerCrash, ServerLeave, AccessCut)}
+    if not scenario.keyed:
+        yield {"servers": 0, "faults": _without(faults, ServerCrash, ServerLeave, AccessCut)}
     for each in fields(Scenario):
         if each.name in REPLACEABLE:
             yield {each.name: _default(each)}

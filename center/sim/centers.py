@@ -219,7 +219,7 @@ class CenterHost:
             loaded.record,
             self.local_s(),
             rng=Random(self._rng.getrandbits(64)),
-            planner=world.new_planner,
+            planner=lambda: world.new_planner(self.local_s),
             timing=world.timing_of(self.id),
             new_cluster=self.new_cluster,
             damaged=bool(loaded.damaged),

@@ -40,8 +40,9 @@ class Violation(Exception):  # noqa: N818  it is a finding, not an error of the 
 
     Attributes:
         invariant: "I1" .. "I14", see `invariants`; "I15", see `disk`; "I16", see `versions`;
-            "L1" .. "L3", see `play`; "L4" .. "L6", see `stalls`; "L0" for a scenario without an
-            end; "I0" for an exception in production code.
+            "L1" .. "L3", see `play`; "L4" .. "L6", see `stalls`; "K1" .. "K5", see
+            `key_invariants`; "L0" for a scenario without an end; "I0" for an exception in
+            production code.
         text: what was seen.
     """
 

@@ -30,6 +30,8 @@ from center.sim.invariants import (
     SlotOwners,
     routes_of,
 )
+from center.sim.key_invariants import KeyOwners
+from center.sim.keyed_servers import KeyedServer
 from center.sim.scenario import LIST_LEARNT_S, RESTART_MIN_S, ListChange, ServerLeave
 from center.sim.servers_and_clients import AccessNetwork, ClientHost, ServerHost
 from center.sim.stalls import Stalls
@@ -160,15 +162,18 @@ class Cluster:
             loss=scenario.loss,
             tail_s=scenario.tail_s,
         )
+        self.key_owners = KeyOwners(world)
         self.servers = {
-            each: ServerHost(each, world, self.access, self.centers)
+            each: KeyedServer(each, world, self.access, self.centers, self.key_owners)
+            if scenario.keyed
+            else ServerHost(each, world, self.access, self.centers)
             for each in range(1, scenario.servers + 1)
         }
         self.clients = {
             each: ClientHost(each, world, self.access, self.servers.values())
             for each in range(1, scenario.clients + 1)
         }
-        self._server_at = {server.name: server for server in self.servers.values()}
+        self._server_at = {each.name.partition(":")[0]: each for each in self.servers.values()}
         for center in self.centers.values():
             center.dial = self._dial
         world.checkers = Checkers(self._new_checkers())
@@ -193,7 +198,7 @@ class Cluster:
             QuorumContact(history, lease_s=lease_s),
             ServerExpiry(evidence, timing.expire_s * EXPIRY_MARGIN),
             LastServer(evidence),
-            MassSilence(evidence),
+            self.key_owners if scenario.keyed else MassSilence(evidence),  # see KEYED_TIMING
             SlotOwners(),
         ]
         if scenario.slots:
@@ -210,7 +215,7 @@ class Cluster:
         self.centers[to].deliver(sender, incarnation, body)
 
     def _dial(self, center: CenterHost, dial: Dial) -> None:
-        self._server_at[dial.address].answer_dial(center, dial)
+        self._server_at[dial.address.partition(":")[0]].answer_dial(center, dial)
 
     # Changing it ----------------------------------------------------------------------------
 

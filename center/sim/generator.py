@@ -37,6 +37,8 @@ from center.sim.scenario import (
     Scenario,
     ServerCrash,
     ServerLeave,
+    ServerSpell,
+    Spell,
     StepCrash,
     Target,
     VersionChange,
@@ -44,7 +46,7 @@ from center.sim.scenario import (
 )
 from center.sim.stalls import draw_stalls
 
-__all__ = ["draw_scenario"]
+__all__ = ["draw_keyed_scenario", "draw_scenario"]
 
 CENTERS = (1, 2, 3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 """Numbers of centers, each as often as it is to be drawn: small clusters are faster to play."""
@@ -89,6 +91,8 @@ RETURN_TIME_S = 2.0
 """Additional time for a change back to an earlier list."""
 NEW_MAP_S = 0.25
 """Time between two changes of the map while an earlier list comes back."""
+PLANNED_SHARE, OLD_DISKS_SHARE = 0.25, 0.15
+"""Shares of the keyed seeds with only planned changes, and with restored or lost disks."""
 FIRST_CHANGE_S = 0.8
 """Earliest change of the list: the centers have started, elected a leader and published a map."""
 
@@ -592,6 +596,47 @@ def _late_commit(rng: Random, seed: int) -> Scenario:
 
 
 THEMES = (_wiped_follower, _forgotten_leader, _late_promises, _frequent_elections)
+
+
+# Services with a key ------------------------------------------------------------------------------
+
+
+def draw_keyed_scenario(seed: int) -> Scenario:
+    """Draw a scenario whose servers own keys: with planned changes only, or with faults too."""
+    rng = Random(f"{seed} keys")
+    centers, servers, safety_s = rng.choice((1, 3, 3, 3, 5)), rng.randint(2, 5), rng.uniform(5, 9)
+    scenario = Scenario(seed, centers, servers, safety_s=safety_s, keyed=True)
+    skewed = tuple((1.0, _offset_s(rng)) for _ in range(CENTERS_MAX))
+
+    def timed(span_max_s: float) -> tuple[float, int, float]:
+        at_s = rng.uniform(READY_S, safety_s)
+        return at_s, rng.randint(1, servers), rng.uniform(0.01, span_max_s)
+
+    faults: list[Fault] = [ServerLeave(*timed(2.0)) for _ in range(rng.choice((0, 1, 3)))]
+    for spell in Spell:
+        if spell is not Spell.FROZEN:
+            span_max_s = rng.choice((0.3, 2.0, 6.0))
+            faults += [ServerSpell(*timed(span_max_s), spell) for _ in range(rng.choice((0, 1, 3)))]
+    kind = rng.random()
+    if kind < PLANNED_SHARE:
+        return replace(scenario, clocks=skewed, faults=_by_time(faults))
+    faults += [ServerSpell(*timed(6.0), Spell.FROZEN) for _ in range(rng.choice((0, 1, 2)))]
+    faults += _FaultSource(rng, centers, servers, 0, safety_s).faults()
+    if kind < PLANNED_SHARE + OLD_DISKS_SHARE:
+        # The disks of time 0 are empty. Fences then rely on the clocks, so these are right.
+        at_s = rng.uniform(3.0, safety_s - 1.0)
+        saved_s = rng.choice((0.0, rng.uniform(READY_S, at_s), at_s - rng.random()))
+        faults.append(Restore(at_s, saved_s, 0.4))
+        return replace(scenario, faults=_by_time(faults))
+    return replace(
+        scenario,
+        link_quality=_link_quality(rng),
+        loss=rng.choice((0.0, 0.05)),
+        tail_s=rng.choice((0.0, 0.4)),
+        clocks=skewed,
+        faults=_by_time(faults),
+        planning_s=rng.choice(PLANNING_S),
+    )
 
 
 # Changes of the centers list ----------------------------------------------------------------------

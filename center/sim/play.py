@@ -17,7 +17,8 @@ from center.core.record import Voters
 from center.sim.centers import CenterHost
 from center.sim.checker import Violation
 from center.sim.cluster import Cluster
-from center.sim.generator import draw_scenario
+from center.sim.generator import draw_keyed_scenario, draw_scenario
+from center.sim.keyed_servers import KeyedServer
 from center.sim.scenario import (
     AccessCut,
     ClientCrash,
@@ -36,6 +37,7 @@ from center.sim.scenario import (
     Scenario,
     ServerCrash,
     ServerLeave,
+    ServerSpell,
     StepCrash,
     Target,
     VersionChange,
@@ -43,7 +45,7 @@ from center.sim.scenario import (
 )
 from center.sim.world import Trace, World, voters_of
 
-__all__ = ["Outcome", "play", "play_seed"]
+__all__ = ["Outcome", "play", "play_keyed_seed", "play_seed"]
 
 START_SPREAD_S = 0.3
 """Processes start within this time."""
@@ -81,6 +83,11 @@ class Outcome:
 def play_seed(seed: int, trace: Trace | None = None) -> Outcome:
     """Play the scenario of a seed."""
     return play(draw_scenario(seed), trace)
+
+
+def play_keyed_seed(seed: int, trace: Trace | None = None) -> Outcome:
+    """Play the keyed scenario of a seed."""
+    return play(draw_keyed_scenario(seed), trace)
 
 
 def play(scenario: Scenario, trace: Trace | None = None) -> Outcome:
@@ -167,6 +174,10 @@ class FaultInjector:
             case ServerLeave(_, server, away_s):
                 cluster.servers[server].leave()
                 scheduler.after(away_s, cluster.servers[server].start)
+            case ServerSpell():
+                keyed = cluster.servers[fault.server]
+                assert isinstance(keyed, KeyedServer)
+                keyed.undergo(fault)
             case AccessCut():
                 cluster.access.cut(fault.processes, fault.centers)
                 scheduler.after(fault.span_s, self._mend_access, fault)
@@ -325,6 +336,8 @@ class _Phases:
             began_s = world.now_s
         self._await(cluster.has_leader, LEADER_S, "L1", "no leader that all follow")
         self.leader_after_s = world.now_s - began_s
+        if scenario.keyed:
+            cluster.key_owners.await_calm()
         if scenario.servers + scenario.clients:
             text = "the map or the clients lack a running server"
             self._await(cluster.is_up_to_date, UP_TO_DATE_S, "I9", text)

@@ -35,6 +35,8 @@ __all__ = [
     "Scenario",
     "ServerCrash",
     "ServerLeave",
+    "ServerSpell",
+    "Spell",
     "StepCrash",
     "Target",
     "VersionChange",
@@ -341,6 +343,29 @@ class ServerLeave:
     away_s: float
 
 
+class Spell(Enum):
+    """What a server with keys undergoes for a while. Only a freeze is no planned change."""
+
+    FROZEN = "its process is suspended"
+    DRAINED = "it reports that it is drained"
+    HEAVY = "it reports a larger weight"
+    NOT_READY = "it gives up its slots"
+    SLOW_SAVES = "its calls and saves are slow"
+    FAILING_SAVES = "its saves fail"
+    LATE_MAPS = "it gets each map late, and so skips others"
+    NEW_ADDRESS = "a process that starts takes another port"
+
+
+@dataclass(frozen=True, slots=True)
+class ServerSpell:
+    """A server of a keyed scenario undergoes a spell."""
+
+    at_s: float
+    server: int
+    span_s: float
+    spell: Spell
+
+
 @dataclass(frozen=True, slots=True)
 class AccessCut:
     """Messages between `processes` (servers and clients, by name) and `centers` are lost."""
@@ -375,6 +400,7 @@ Fault = (
     | Restore
     | ServerCrash
     | ServerLeave
+    | ServerSpell
     | AccessCut
     | ClientCrash
 )
@@ -408,6 +434,7 @@ class Scenario:
         old: the centers that begin with version 0.2.0.
         leaders_max: most leaderships; 0: any number, and the checker `Stalls` is not used.
         commit_s: for that checker, the longest time from a goodbye to the next commit.
+        keyed: the service of all servers has a declared key.
     """
 
     seed: int
@@ -430,6 +457,21 @@ class Scenario:
     old: tuple[int, ...] = ()
     leaders_max: int = 0
     commit_s: float = 0.0
+    keyed: bool = False
+
+    @property
+    def has_right_clocks(self) -> bool:
+        """Whether the centers' clocks agree."""
+        return len(set(self.clocks)) == 1
+
+    @property
+    def is_planned(self) -> bool:
+        """Whether the networks are good, and the only faults are planned changes of servers."""
+        return (self.link_quality, self.loss, self.tail_s) == (GOOD_LINKS, 0.0, 0.0) and all(
+            isinstance(each, ServerLeave)
+            or (isinstance(each, ServerSpell) and each.spell is not Spell.FROZEN)
+            for each in self.faults
+        )
 
     @property
     def has_old_centers(self) -> bool:

@@ -177,9 +177,13 @@ class _Process(ABC):
 
         def guarded(*given: Any) -> None:
             if self.running and self.starts == starts:
-                job(*given)
+                self.when_awake(job, *given)
 
         return guarded
+
+    def when_awake(self, job: Callable[..., object], *given: Any) -> None:
+        """Run a job now; a process that can be frozen may put it off."""
+        job(*given)
 
     def arm(self, due_s: float, tick: Callable[[], object]) -> None:
         """Call `tick` at `due_s`, unless an earlier call is armed."""
@@ -190,7 +194,7 @@ class _Process(ABC):
     def _tick(self, starts: int, due_s: float, tick: Callable[[], object]) -> None:
         if self.running and starts == self.starts and due_s == self._tick_s:
             self._tick_s = NEVER_S
-            tick()
+            self.when_awake(tick)
 
 
 class ServerHost(_Process):
@@ -202,7 +206,7 @@ class ServerHost(_Process):
         super().__init__(f"10.2.0.{number}:7000", world, access)
         self.services = (SERVICE, SECOND_SERVICE) if number % 2 == 0 else (SERVICE,)
         self._centers = centers
-        self._reporter: Reporter | None = None
+        self.reporter: Reporter | None = None
         self._leaving = False
 
     @property
@@ -215,21 +219,22 @@ class ServerHost(_Process):
         if self.running and not self._leaving:
             return
         if self.running:
-            self._end()
+            self.end()
         self._leaving = False
         self.begin()
         self.world.log(self.name, "starts")
         centers = tuple(client_addresses_of(self.world.voters).values())
-        self._reporter = Reporter(centers, self.rng, None, self.record)
-        self._do(self._reporter.start(self.world.now_s))
+        self.reporter = Reporter(centers, self.rng, None, self.record)
+        self._do(self.reporter.start(self.world.now_s))
 
     def crash(self) -> None:
         """End the process; the centers notice that its connections close."""
         if self.running:
             self.world.log(self.name, "crashes")
-            self._end()
+            self.end()
 
-    def _end(self) -> None:
+    def end(self) -> None:
+        """End the process and close its connections."""
         self.running = False
         for center in self._centers.values():
             report = center.reporters.pop(self.name, None)
@@ -238,26 +243,27 @@ class ServerHost(_Process):
 
     def leave(self) -> None:
         """Say goodbye to a center; the process ends after that."""
-        if self.running and self._reporter is not None:
+        if self.running and self.reporter is not None:
             self.world.log(self.name, "leaves")
             self._leaving = True
-            self._do(self._reporter.goodbye(self.world.now_s))
+            self._do(self.reporter.goodbye(self.world.now_s))
 
     def answer_dial(self, center: CenterHost, dial: Dial) -> None:
         """Accept or refuse a connection of a center to this server's port."""
         scheduler = self.world.scheduler
         if not self.access.is_open(self.name, center.id):
-            timeout = DialResult(self.name, DialOutcome.TIMEOUT, dial.session)
+            timeout = DialResult(dial.address, DialOutcome.TIMEOUT, dial.session)
             scheduler.after(DIAL_TIMEOUT_S, center.submit, timeout)
             return
-        outcome = DialOutcome.ACCEPTED if self.running else DialOutcome.REFUSED
-        scheduler.after(DIAL_S, center.submit, DialResult(self.name, outcome, dial.session))
+        listens = self.running and dial.address == self.name
+        outcome = DialOutcome.ACCEPTED if listens else DialOutcome.REFUSED
+        scheduler.after(DIAL_S, center.submit, DialResult(dial.address, outcome, dial.session))
 
     def _do(self, actions: list[ReportAction]) -> None:
         for action in actions:
             match action:
                 case SendReport(number, center):
-                    self._call(number, center, "report", self._report())
+                    self._call(number, center, "report", self.report())
                 case AskPlaces(number, center):
                     request = center_pb2.PlacesRequest(address=self.name)
                     self._call(number, center, "places", request)
@@ -268,46 +274,52 @@ class ServerHost(_Process):
                     self.record = record
                 case GoodbyeDone(accepted):
                     self.world.log(self.name, f"has left accepted={accepted}")
-                    self._end()
+                    self.end()
                 case Note(text):
                     self.world.log(self.name, f"# {text}")
                 case Registered() | Unregistered():
                     pass  # only for a server's log
                 case _:
                     assert_never(action)
-        if self.running and self._reporter is not None:
-            self.arm(self._reporter.next_deadline_s(), self._on_tick)
+        if self.running and self.reporter is not None:
+            self.arm(self.reporter.next_deadline_s(), self._on_tick)
 
-    def _report(self) -> center_pb2.ReportRequest:
-        assert self._reporter is not None
-        epoch, version = self._reporter.stamp
+    def report_now(self) -> None:
+        """Send an extra report, unless a request is under way."""
+        assert self.reporter is not None
+        self._do(self.reporter.lost(self.reporter.centers.current, self.world.now_s))
+
+    def report(self) -> center_pb2.ReportRequest:
+        """Return the next report."""
+        assert self.reporter is not None
+        epoch, version = self.reporter.stamp
         return center_pb2.ReportRequest(
             address=self.name,
             services=self.services,
             load=round(self.rng.random(), 2),
             session=self.session,
-            cluster_id=self._reporter.cluster_id,
+            cluster_id=self.reporter.cluster_id,
             epoch=epoch,
             version=version,
         )
 
     def _on_tick(self) -> None:
-        assert self._reporter is not None
-        self._do(self._reporter.tick(self.world.now_s))
+        assert self.reporter is not None
+        self._do(self.reporter.tick(self.world.now_s))
 
     def _call(self, number: int, center: str, method: str, request: Any) -> None:
         def take(response: Any, error: str) -> None:
-            assert self._reporter is not None
+            assert self.reporter is not None
             answer = Failed(error) if response is None else report_answer(response)
             if isinstance(answer, Accepted):
                 # Without this, a server reports more often until the map has it. The recorded seeds
                 # were found with regular reports, and depend on their times.
                 answer = replace(answer, in_map=True)
-            self._do(self._reporter.answered(number, answer, self.world.now_s))
+            self._do(self.reporter.answered(number, answer, self.world.now_s))
 
         def on_lost() -> None:
-            assert self._reporter is not None
-            self._do(self._reporter.lost(center, self.world.now_s))
+            assert self.reporter is not None
+            self._do(self.reporter.lost(center, self.world.now_s))
 
         self.access.call(
             self.name,

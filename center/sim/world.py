@@ -47,6 +47,11 @@ PEER_PORT = 8898
 CLIENT_PORT = 8899
 USUAL_TIMING = Timing(loads_s=0.5)
 """Scenarios last seconds, and are to have maps in which only loads change."""
+KEYED_TIMING = replace(USUAL_TIMING, suspect_s=2.0)
+KEYED_WEIGHTS = WeightPolicy(slow_start_s=2.0, together_s=1.0)
+"""In a keyed scenario, suspects and slow starts end within seconds, so that slots come to rest."""
+UNIX_S = 1.8e9
+"""The wall clock of a center is its own clock plus this."""
 
 
 # Time ---------------------------------------------------------------------------------------------
@@ -313,6 +318,8 @@ class World:
         self.scheduler = Scheduler()
         self.rng = Random(f"{scenario.seed} stage")
         self.timing = _timing_of(max(scenario.leases_s, default=USUAL_TIMING.lease_s))
+        if scenario.keyed:
+            self.timing = KEYED_TIMING
         self.voters = voters_of(range(1, scenario.centers + 1))
         self.ids = scenario.ids
         self.history = MapHistory()
@@ -337,8 +344,10 @@ class World:
         if self.trace is not None:
             self.trace.add(self.scheduler.now_s, source, text)
 
-    def new_planner(self) -> Planner:
-        """Return the planner of one leadership."""
+    def new_planner(self, clock: Callable[[], float]) -> Planner:
+        """Return the planner of one leadership, at the center with this clock."""
+        if self.scenario.keyed:
+            return SlotPlanner(weights=KEYED_WEIGHTS, unix_us=lambda: int((UNIX_S + clock()) * 1e6))
         if not self.scenario.slots:
             return PlainPlanner()
         self._leaderships += 1

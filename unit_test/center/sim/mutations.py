@@ -15,7 +15,7 @@ from typing import Any
 
 from center import record_format
 from center.centers_list import CentersList
-from center.core import changes, election, members
+from center.core import changes, election, keyed_tables, members
 from center.core.assignment import _Stock, _Table
 from center.core.election import Candidacy, Election, Outcome, VotingRight
 from center.core.events import Persist, Send
@@ -35,10 +35,13 @@ from center.core.role import Role
 from center.core.served_map import NewerMaps
 from center.sim import cluster
 from center.sim.cluster import Operator
-from center.sim.play import play_seed
+from center.sim.keyed_servers import KeyedServer
+from center.sim.play import play_keyed_seed, play_seed
 from center.store import Journal
-from libevrpc.cluster import part_patch
+from libevrpc.cluster import ownership, part_patch
 from libevrpc.cluster.mapcache import MapAnswer, MapCache
+from libevrpc.cluster.ownership import Owner
+from libevrpc.gen.center_pb2 import GoodbyeRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +65,11 @@ class Mutation:
     target: Any
     attribute: str
     replacement: Callable[[Any], Any]
+
+    @property
+    def play(self) -> Callable[[int], Any]:
+        """The function that plays a seed of the kind that finds it."""
+        return play_keyed_seed if self.invariant.startswith("K") else play_seed
 
 
 MUTATIONS: list[Mutation] = []
@@ -95,9 +103,10 @@ def applied(mutation: Mutation) -> Iterator[None]:
 
 def first_outcome(name: str, seeds: Iterable[int]) -> Any:
     """Return the outcome of the first seed that finds a mutation; None: no seed does."""
-    with applied(mutation_of(name)):
+    mutation = mutation_of(name)
+    with applied(mutation):
         for seed in seeds:
-            outcome = play_seed(seed)
+            outcome = mutation.play(seed)
             if outcome.violation is not None:
                 return outcome
     return None
@@ -756,3 +765,73 @@ def client_misses_a_change(before):
 @planted(395, "I14", "a skipped version counts as unchanged", changes.Changes, "is_unchanged")
 def skipped_version_trusted(is_unchanged):
     return lambda self, *given: is_unchanged(replace(self, served=-1), *given)
+
+
+# Keys ---------------------------------------------------------------------------------------------
+
+
+@planted(0, "K1", "the map that moves a slot names no holder", keyed_tables, "next_grants")
+def no_holder_named(next_grants):
+    return lambda *given: {key: replace(each, held=0) for key, each in next_grants(*given).items()}
+
+
+@planted(1, "K5", "a stopping server says goodbye before it has saved", KeyedServer, "leave")
+def goodbye_first(before):
+    def leave(self):
+        if self.running:
+            goodbye = GoodbyeRequest(address=self.name, session=self.session)
+            center = self.reporter.centers.current
+            self.access.call(self.name, center, "goodbye", goodbye, lambda *answer: None)
+        before(self)
+
+    return leave
+
+
+@planted(38, "K1", "a server ignores its joining stamp", Owner, "_follows")
+def joining_stamp_ignored(before):
+    return lambda self, old, new, was_owned: True
+
+
+@planted(2, "K1", "a claim of an older hold clears a newer one", keyed_tables, "next_grants")
+def older_claim_clears(next_grants):
+    def clearing(before, claims, *rest):
+        renewed = {
+            key: replace(claim, hold=before[key].hold)
+            for key, claim in claims.items()
+            if key in before and claim.hold
+        }
+        return next_grants(before, claims | renewed, *rest)
+
+    return clearing
+
+
+@planted(13, "K1", "a chain of moves replaces the first holder", keyed_tables, "next_grants")
+def first_holder_replaced(next_grants):
+    def replacing(before, claims, moves, stamp):
+        moved = sum(moves.values())
+        cleared = {key: replace(each, held=each.held & ~moved) for key, each in before.items()}
+        return next_grants(cleared, claims, moves, stamp)
+
+    return replacing
+
+
+@planted(1, "K5", "a move does not raise the fence", keyed_tables, "next_grants")
+def fence_not_raised(next_grants):
+    return lambda *given: {
+        key: replace(each, fence=each.joined) for key, each in next_grants(*given).items()
+    }
+
+
+@planted(22, "K2", "stamps are read from the leader's clock alone", keyed_tables, "next_stamp")
+def stamps_by_the_clock(before):
+    return lambda highest, unix_us: unix_us
+
+
+@planted(1, "K3", "a call is forwarded by an older map than its sender's", Owner, "other_owner")
+def forwarded_by_any_map(other_owner):
+    return lambda self, slot, sent_fence=0: other_owner(self, slot)
+
+
+@planted(0, "K4", "a claim does not name the hold that it answers", ownership, "Claim")
+def holds_never_cleared(claim):
+    return lambda session, wanted, *hold: claim(session, wanted)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
@@ -77,9 +78,9 @@ def test_a_seed_always_gives_the_same_trace() -> None:
 
 
 @cache
-def violation_without_a_bug(seed: int) -> Violation | None:
+def violation_without_a_bug(play: Callable[[int], Outcome], seed: int) -> Violation | None:
     """Play a seed once, although it finds several planted bugs."""
-    return play_seed(seed).violation
+    return play(seed).violation
 
 
 @pytest.mark.slow
@@ -88,7 +89,7 @@ def test_a_planted_bug_is_found(mutation: Mutation) -> None:
     outcome = first_outcome(mutation.name, [mutation.seed])
     assert outcome is not None, "look for another seed: python -m center.sim --mutants"
     assert outcome.violation.invariant == mutation.invariant
-    assert violation_without_a_bug(mutation.seed) is None
+    assert violation_without_a_bug(mutation.play, mutation.seed) is None
 
 
 @pytest.mark.slow
