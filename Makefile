@@ -45,7 +45,7 @@ export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 	docs dist ladder network inference bench sim services install clean python
 
 help:
-	@echo 'make demo         run a cluster under load, and kill its centers and servers'
+	@echo 'make demo         run a cluster under load, kill its centers and servers, and count by key'
 	@echo 'make test         run the quick tests, which cover every feature and protocol'
 	@echo 'make test-full    run the slow tests too, and the sample with a model; COVERAGE=1 checks the coverage gates'
 	@echo 'make test-plane   test the data plane in C, also with sanitizers'

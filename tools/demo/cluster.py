@@ -3,9 +3,10 @@
 python tools/demo.py [--seed N] [--faults ROUNDS] [--plain] [--folder DIR]
 
 Starts three centers, three servers and a client. Kills the leading center and one server and
-drains another server, in random order and at random times, and starts each again; at the end it
-kills every center. The last line is JSON. The exit status is 0 only if no call failed and the
-cluster recovered in time from each fault.
+drains another server, in random order and at random times, and starts each again. Then three
+counters (counter.py) keep a count for each user in memory, through a rolling restart. At the end it
+kills every center. The last line is JSON. The exit status is 0 only if no call failed, every count
+was right, and the cluster recovered in time from each fault.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from types import FrameType
 from launch.centers import CenterCluster
 from launch.process import ROOT, Process, ServiceError, free_ports
 
+from demo.counter import Counter
+from demo.counting import USERS, Counting
 from demo.observer import CALLS_MIN, CENTER, Findings, Observer, judge
 from demo.screen import Meter, Row, Screen, View, open_screen
 from libevrpc import RpcClient, RpcError, native
@@ -34,6 +37,7 @@ from libevrpc.gen import center_pb2
 
 CENTERS = 3
 SERVERS = 3
+COUNTERS = 3
 CALLS_PER_S = 1500.0
 SETTLE_S = 20.0
 WITHOUT_CENTERS_S = 6.0
@@ -54,21 +58,23 @@ HURRY = Pace((0.1, 1.0), (0.1, 0.6))
 
 
 class Stage:
-    """The processes of the demo: centers, servers and the client. `close` ends them.
+    """The processes of the demo: centers, servers, counters and the client. `close` ends them.
 
     Attributes:
-        centers, servers: the running ones, by number.
-        center_address, server_address: address of each, running or not.
+        centers, servers, counters: the running ones, by number.
+        center_address, server_address, counter_address: address of each, running or not.
+        counts: the folder in which the counters save.
     """
 
     def __init__(self, folder: Path, centers: int, servers: int) -> None:
         self._cluster = CenterCluster(folder, centers)
         self.center_address = {each: self._cluster.address(each) for each in self._cluster.ids}
-        self.server_address = {
-            number: f"127.0.0.1:{port}" for number, port in enumerate(free_ports(servers), start=1)
-        }
+        self.server_address = free_addresses(servers)
+        self.counter_address = free_addresses(COUNTERS)
+        self.counts = folder / "counts"
         self.centers: dict[int, Process] = {}
         self.servers: dict[int, Process] = {}
+        self.counters: dict[int, Process] = {}
 
     def start_center(self, number: int) -> None:
         """Launch a center; `Process.first_line` waits until it listens."""
@@ -82,6 +88,18 @@ class Stage:
             *words, "--registry", self._cluster.target(), log=f"server-{number}"
         )
 
+    def start_counter(self, number: int) -> None:
+        """Launch a counter at its own address."""
+        self.counts.mkdir(exist_ok=True)
+        program = str(ROOT / "tools" / "demo" / "counter.py")
+        words = [program, self.counter_address[number], self._cluster.target(), str(self.counts)]
+        self.counters[number] = self._cluster.run_python(*words, log=f"counter-{number}")
+
+    def connect(self) -> RpcClient:
+        """Return a client in this process."""
+        state_dir = str(self._cluster.folder / "state")
+        return RpcClient(self._cluster.target(), state_dir=state_dir, edition="0.4")
+
     def start_load(self, rate: float, key_seed: int) -> Process:
         """Launch the client."""
         program = str(ROOT / "tools" / "demo" / "load.py")
@@ -92,6 +110,11 @@ class Stage:
         """Kill all processes that still run."""
         for process in (*self._cluster.servers, *self._cluster.nodes.values()):
             process.kill()
+
+
+def free_addresses(count: int) -> dict[int, str]:
+    """Return free loopback addresses, numbered from 1."""
+    return {number: f"127.0.0.1:{port}" for number, port in enumerate(free_ports(count), start=1)}
 
 
 def lines_of(process: Process) -> SimpleQueue[str | None]:
@@ -154,6 +177,9 @@ class Demo:
             rate = self._meter.rate(address, counts.peers.get(address, 0))
             row = Row(f"server {number}", address, state, f"{rate:,.0f}/s", state == "running")
             rows.append(row)
+        for number, address in self.stage.counter_address.items():
+            if state := self._states.get(f"counter {number}", ""):
+                rows.append(Row(f"counter {number}", address, state, "", state == "running"))
         return View(
             time.monotonic() - self._began_s,
             rows,
@@ -174,8 +200,9 @@ class Demo:
         return list(self.stage.centers)
 
     def serving(self) -> set[str]:
-        """Return the addresses of the servers that run."""
-        return {self.stage.server_address[number] for number in self.stage.servers}
+        """Return the addresses of the servers and counters that run."""
+        servers = {self.stage.server_address[number] for number in self.stage.servers}
+        return servers | {self.stage.counter_address[number] for number in self.stage.counters}
 
     def find_leader(self) -> int:
         """Ask the centers until one leads.
@@ -309,6 +336,49 @@ class Demo:
         self.await_settled(f"server {number} started again")
         self.screen.print_event(f"  server {number} is back and in every center's map")
 
+    def count_by_key(self) -> None:
+        """Restart one counter after the other while calls count, and check every count."""
+        numbers, tally = list(self.stage.counter_address), self.findings.by_key
+        self._start_counters(*numbers)
+        self.screen.print_event(f"{COUNTERS} counters keep the counts of {USERS} users in memory")
+        with (
+            self.stage.connect() as client,
+            Counting(client.proxy(Counter).add, tally) as counting,
+        ):
+            counting.await_every_user()
+            for number in numbers:
+                text = f"restart counter {number}: it saves its keys and hands them over"
+                self.screen.print_event(text, "bold yellow")
+                self._stop_counters(number)
+                self._start_counters(number)
+                counting.await_every_user()
+                self.screen.print_event(
+                    f"  counter {number} is back: {tally.calls:,} calls by key,"
+                    f" {tally.failed} failed, {tally.wrong} wrong counts"
+                )
+        self._stop_counters(*numbers)
+        counting.check_saved(self.stage.counts)
+        self.screen.print_event(f"  the counters have saved all counts: {tally.wrong} are wrong")
+
+    def _start_counters(self, *numbers: int) -> None:
+        for number in numbers:
+            self._states[f"counter {number}"] = "starting"
+            self.stage.start_counter(number)
+        for number in numbers:
+            self.stage.counters[number].first_line()
+            self._states[f"counter {number}"] = "running"
+        self.await_settled("a counter started")
+
+    def _stop_counters(self, *numbers: int) -> None:
+        for number in numbers:
+            self._states[f"counter {number}"] = "saving"
+            self.stage.counters[number].stdin.close()
+        for number in numbers:
+            process = self.stage.counters.pop(number)
+            if status := process.wait():
+                self.problem(f"counter {number} ended with status {status}:\n{process.log_tail()}")
+            self._states[f"counter {number}"] = "stopped"
+
     def kill_every_center(self) -> None:
         """SIGKILL every center, and count the calls that the client makes without them."""
         self.rest(self.pace.rest_s)
@@ -357,6 +427,7 @@ def play(folder: Path, given: argparse.Namespace, rng: random.Random) -> int:
                     if given.faults > 1:
                         demo.screen.print_event(f"round {number + 1} of {given.faults}", "bold")
                     demo.round_of_faults()
+                demo.count_by_key()
                 demo.kill_every_center()
                 demo.end_load()
             except ServiceError as exc:

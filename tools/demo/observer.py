@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from queue import SimpleQueue
 from typing import Any
 
+from demo.counting import Tally
 from libevrpc import ProtocolError, RpcClient, RpcError
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.gen import center_pb2
@@ -67,6 +68,7 @@ class Findings:
     outs_ms: list[float] = field(default_factory=list)
     without_centers: int = 0
     problems: list[str] = field(default_factory=list)
+    by_key: Tally = field(default_factory=Tally)
 
 
 class Observer:
@@ -235,7 +237,8 @@ def judge(
 ) -> tuple[str, list[str]]:
     """Return the last line of the output, and the reasons of a failure; none if it succeeded."""
     failed = counts.failed + (counts.started - counts.returned)
-    problems = [*findings.problems, *violations, *counts.failures]
+    by_key = findings.by_key
+    problems = [*findings.problems, *violations, *counts.failures, *by_key.problems]
     failover_ms = max(findings.failovers_ms, default=None)
     out_ms = max(findings.outs_ms, default=None)
     if failed:
@@ -248,6 +251,10 @@ def judge(
         problems.append(f"dead server out of the map: {out_ms} ms, not below {SERVER_OUT_MAX_MS:g}")
     if not findings.without_centers:
         problems.append("no call returned without centers")
+    if by_key.failed or by_key.wrong or not by_key.calls:
+        problems.append(
+            f"{by_key.calls} calls by key: {by_key.failed} failed, {by_key.wrong} wrong"
+        )
     line = {
         "calls": counts.returned,
         "failed": failed,
@@ -255,5 +262,8 @@ def judge(
         "dead_server_out_of_map_ms": None if out_ms is None else round(out_ms, 1),
         "calls_without_centers": findings.without_centers,
         "epoch": epoch,
+        "calls_by_key": by_key.calls,
+        "failed_by_key": by_key.failed,
+        "wrong_counts": by_key.wrong,
     }
     return json.dumps(line), problems

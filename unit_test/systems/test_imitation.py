@@ -42,11 +42,14 @@ def test_a_suite_passes(suite, marks, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(180)  # It takes most of a minute on an idle machine.
 def test_the_demo_fails_no_call(tmp_path):
     log = tmp_path / "programs"
     printed = imitated("tools/demo.py", "--plain", LIBEVRPC_TEST_IMITATED=str(log))
-    assert json.loads(printed.splitlines()[-1])["failed"] == 0
-    for program in ("-m center", "server.py", "load.py"):
+    result = json.loads(printed.splitlines()[-1])
+    assert (result["failed"], result["failed_by_key"], result["wrong_counts"]) == (0, 0, 0)
+    assert printed.count("restart counter") == 3
+    for program in ("-m center", "server.py", "load.py", "counter.py"):
         assert program in log.read_text()
 
 

@@ -1,13 +1,16 @@
-"""The demo's observer: what it sees, what it objects to, what it concludes."""
+"""The demo's observer and its counting: what they see, what they object to, what they conclude."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
 import pytest
+from demo.counting import USERS, Counting, Tally
 from demo.observer import Counts, Findings, Observer, judge
 
 from libevrpc import RpcError, RpcServer, StatusCode
@@ -20,7 +23,7 @@ from unit_test.support.rpc import wait_until
 pytestmark = pytest.mark.slow
 
 Base: Any = service_base(center_pb2.DESCRIPTOR.services_by_name["Center"])
-GOOD = Findings([120.0], [40.0], 9000)
+GOOD = Findings([120.0], [40.0], 9000, [], Tally(5000))
 CALLS = Counts(started=30_000, returned=30_000)
 
 
@@ -139,6 +142,9 @@ def test_a_successful_run_has_no_failure() -> None:
         "dead_server_out_of_map_ms": 40.0,
         "calls_without_centers": 9000,
         "epoch": 4,
+        "calls_by_key": 5000,
+        "failed_by_key": 0,
+        "wrong_counts": 0,
     }
 
 
@@ -149,11 +155,14 @@ def test_a_successful_run_has_no_failure() -> None:
         (GOOD, Counts(started=30_000, returned=30_000, failed=1), [], "1 calls failed"),
         (GOOD, Counts(started=30_001, returned=30_000), [], "1 calls failed"),
         (GOOD, Counts(started=19_999, returned=19_999), [], "fewer than 20000"),
-        (Findings([120.0, 500.0], [40.0], 1), CALLS, [], "leader failover: 500.0 ms"),
-        (Findings([], [40.0], 1), CALLS, [], "leader failover: None"),
-        (Findings([120.0], [1000.0], 1), CALLS, [], "out of the map: 1000.0 ms"),
-        (Findings([120.0], [40.0], 0), CALLS, [], "without centers"),
-        (Findings([120.0], [40.0], 1, ["fell"]), CALLS, [], "fell"),
+        (replace(GOOD, failovers_ms=[120.0, 500.0]), CALLS, [], "leader failover: 500.0 ms"),
+        (replace(GOOD, failovers_ms=[]), CALLS, [], "leader failover: None"),
+        (replace(GOOD, outs_ms=[1000.0]), CALLS, [], "out of the map: 1000.0 ms"),
+        (replace(GOOD, without_centers=0), CALLS, [], "without centers"),
+        (replace(GOOD, problems=["fell"]), CALLS, [], "fell"),
+        (replace(GOOD, by_key=Tally()), CALLS, [], "0 calls by key"),
+        (replace(GOOD, by_key=Tally(5000, failed=1)), CALLS, [], "1 failed, 0 wrong"),
+        (replace(GOOD, by_key=Tally(5000, wrong=1)), CALLS, [], "0 failed, 1 wrong"),
         (GOOD, CALLS, ["went back"], "went back"),
     ],
 )
@@ -163,3 +172,27 @@ def test_a_missing_result_is_a_failure(
     _, complaints = judge(findings, counts, violations, 4)
     assert len(complaints) == 1
     assert said in complaints[0]
+
+
+def test_counting_notices_each_failed_call_and_each_wrong_count(tmp_path: Path) -> None:
+    counts, calls, tally = [0] * USERS, [0] * USERS, Tally()
+
+    def add(user: int) -> int:
+        calls[user] += 1
+        if (user, calls[user]) == (1, 2):
+            raise RpcError(StatusCode.UNAVAILABLE, "no owner")
+        counts[user] += {(2, 2): 0, (3, 2): 2}.get((user, calls[user]), 1)
+        return counts[user]
+
+    with Counting(add, tally) as counting:
+        counting.await_every_user()
+    assert (tally.calls, tally.failed, tally.wrong) == (sum(calls), 1, 2)
+    counts[4] = 0
+    for user in range(1, USERS):
+        (tmp_path / str(user)).write_text(str(counts[user]))
+    counting.check_saved(tmp_path)
+    assert tally.wrong == 4
+    words = "saved nothing", "no owner", "from 1 to 1", "from 1 to 3", "saved 0"
+    for user, (problem, word) in enumerate(zip(sorted(tally.problems), words, strict=True)):
+        assert problem.startswith(f"user {user}: ")
+        assert word in problem
