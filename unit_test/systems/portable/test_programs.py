@@ -276,7 +276,8 @@ def test_gen_compiles_a_service(tmp_path):
 @pytest.mark.skipif(sys.platform == "linux", reason="unit_test/interop runs them")
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(
-    "name", ["center_cluster", "echo", "lars_echo", "plain_object", "shop", "tinyrpc_http"]
+    "name",
+    ["center_cluster", "echo", "lars_echo", "ledger", "plain_object", "shop", "tinyrpc_http"],
 )
 def test_a_sample_runs(name):
     words = [sys.executable, ROOT / "samples" / name / "run.py"]
