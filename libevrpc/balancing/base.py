@@ -601,7 +601,10 @@ class Balancer:
         may_probe = self._probe_by_calls_ and now_s >= self._probe_due_s
         if tier is None and not may_probe:
             return None
-        slots = self.__own_slots() if self._slots is None else self._slots
+        slots = self._slots
+        if slots is None and not self.__even_keys:
+            slots = SlotTable(self._set.endpoints)
+            self._slots = slots
         if slots is not None:  # most calls go to the owner, and need no order
             state = self._states[slots.owner_of(key).address]
             is_full = self.__full_count and state.full
@@ -622,8 +625,8 @@ class Balancer:
         """Return the first endpoint in the key's order that is not excluded, unless it is full."""
         if not self._states:
             return None
-        if self._slots is None:
-            self.__own_slots()
+        if self._slots is None and not self.__even_keys:
+            self._slots = SlotTable(self._set.endpoints)
         tried = self.__states_of(excluded)
         for address in self.__order_of(None).addresses(key):
             if (state := self._states[address]) not in tried:
@@ -632,12 +635,6 @@ class Balancer:
                     raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"{text} allows ({state.limit})")
                 return state.endpoint
         return None
-
-    def __own_slots(self) -> SlotTable[Endpoint] | None:
-        """Make the table for endpoints that no center has assigned slots, unless keys need none."""
-        if not self.__even_keys:
-            self._slots = SlotTable(self._set.endpoints)
-        return self._slots
 
     def __order_of(self, tier: int | None) -> SlotOrder | EvenOrder:
         """Return the order of the usable endpoints of a tier, or of all endpoints for None."""

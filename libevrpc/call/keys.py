@@ -92,7 +92,7 @@ class DeclaredKey:
         elif get_origin(hint) is Literal:
             for value in get_args(hint):
                 self._check_hint(type(value), fields)
-        elif hint is Any or kind is dict or not isinstance(kind, type):
+        elif hint is Any or (fields and kind is dict) or not isinstance(kind, type):
             return  # Only the value of each call shows whether it has a key.
         elif not fields:
             if not issubclass(kind, _KEY_TYPES) or kind is bool:

@@ -33,8 +33,8 @@ static Py_ssize_t slot_of_key(PyObject *key) {
 
 PyObject *enter_gate(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
   if (count != 4 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
-  PyObject *gate = arguments[0], *call = arguments[1], *key = arguments[2];
-  bool has_line = arguments[3] == Py_True, entered = false;
+  PyObject *gate = arguments[0], *call = arguments[1], *key = arguments[2], *line = arguments[3];
+  bool has_line = line != Py_None, entered = false;
   PyObject *slots = GET(gate, slots), *workers = GET(gate, workers);
   Py_ssize_t slot = slot_of_key(key);
   if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_Exception)) {
@@ -44,10 +44,10 @@ PyObject *enter_gate(PyObject *reference, PyObject *const *arguments, size_t cou
   Lock *lock = lock_of(slots);
   if (!lock) return NULL;
   PyObject *fence = Py_XNewRef(PyList_GetItem(GET(slots, fences), slot));
-  if (fence && integer(fence) && !(has_line && PyDict_Contains(workers, key))) {
+  if (fence && integer(fence) && !(has_line && PyDict_Contains(workers, line))) {
     PyObject *visit = Py_BuildValue("OOnO", slots, key, slot, fence);
     PyObject *one = PyLong_FromLong(1);
-    entered = visit && !(has_line && PyDict_SetItem(workers, key, one));
+    entered = visit && !(has_line && PyDict_SetItem(workers, line, one));
     if (entered) count_visit(slots, slot, 1), SET(call, visit, visit);
     Py_XDECREF(visit);
     Py_XDECREF(one);
@@ -58,20 +58,20 @@ PyObject *enter_gate(PyObject *reference, PyObject *const *arguments, size_t cou
 }
 
 PyObject *leave_gate(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
-  if (count != 4 || keywords || GET(arguments[1], controller) != Py_None)
+  if (count != 3 || keywords || GET(arguments[1], controller) != Py_None)
     return PyErr_Occurred() ? NULL : PyObject_Vectorcall(reference, arguments, count, keywords);
-  PyObject *gate = arguments[0], *call = arguments[1], *key = arguments[2];
-  bool has_line = arguments[3] == Py_True;
+  PyObject *gate = arguments[0], *call = arguments[1], *line = arguments[2];
+  bool has_line = line != Py_None;
   PyObject *slots = GET(gate, slots), *workers = GET(gate, workers);
   Lock *lock = lock_of(slots);
   if (!lock) return NULL;
-  PyObject *used = has_line ? PyDict_GetItemWithError(workers, key) : NULL;
+  PyObject *used = has_line ? PyDict_GetItemWithError(workers, line) : NULL;
   PyObject *visit = visit_of(call);
   bool leaves = visit && (!has_line || (used && integer(used) == 1 && !PyDict_Size(GET(gate, lines))));
   if (leaves) {
     count_visit(slots, integer(PyTuple_GET_ITEM(visit, 2)), -1);
     SET(call, visit, Py_None);
-    if (has_line) Py_XDECREF(pop(workers, key));
+    if (has_line) Py_XDECREF(pop(workers, line));
   }
   unlock(lock);
   return leaves || PyErr_Occurred() ? result_of(Py_None) : PyObject_Vectorcall(reference, arguments, count, keywords);

@@ -18,7 +18,7 @@ These are the combinations:
     returned  the reply is being encoded,    it is released
               or is deferred
 
-A call that is `SetAside` counts as returned, until it ends or `restart` lets it wait again.
+A call that is `SetAside` counts as returned, until it ends or its host restarts it.
 
 A call that is *released* leaves the account of work, gives back its place in a limiter, and drops
 its controller.
@@ -74,6 +74,7 @@ from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.engine import EXPIRED, Callee, NotServedError, Outcome, ServerEngine
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls import shortcuts
+from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.controller import EndHooks, ServerController, controlled_by
 from libevrpc.server.calls.escapes import Escapes, hop_of
 from libevrpc.server.calls.overload import Ticket
@@ -121,7 +122,7 @@ class SetAside(Exception):  # noqa: N818 - it is no error
     """Ends a run before the interceptors, without ending its call; see `keys/gate.py`.
 
     Args:
-        go_on: called once the thread has left the call. It lets the call finish or `restart`.
+        go_on: called once the thread has left the call. It finishes the call, or restarts it.
     """
 
     def __init__(self, go_on: Callable[[], object]) -> None:
@@ -147,6 +148,11 @@ class CallOwner(Protocol):
     abandoned: bool
     lock: threading.Lock
     postponed: Any
+    credentials: PeerCredentials
+
+    @property
+    def host(self) -> Any:
+        """The `CallHost` of its pool thread."""
 
     @property
     def end_hooks(self) -> EndHooks:
@@ -162,9 +168,6 @@ class CallOwner(Protocol):
     def postpone(self, call: Any, /) -> bool:
         """Keep a call until the peer has read more replies; return False if it is to run now."""
 
-    def restart(self, call: ServerCall) -> None:
-        """Run a call again that was set aside, soon. It never blocks, and ends no call at once."""
-
     def fail_connection(self, error: BaseException) -> None:
         """See `TableCore`."""
 
@@ -179,9 +182,6 @@ class CallOwner(Protocol):
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine.send_headers`."""
-
-    def proof_of(self, call: ServerCall) -> tuple[tuple[str, ...], bytes]:
-        """Return the names in the certificate of a call's caller, and its token."""
 
     def auth_properties(self, call: ServerCall) -> dict[str, list[bytes]]:
         """Return gRPC's `auth_context` of a call's connection."""

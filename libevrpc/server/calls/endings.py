@@ -38,6 +38,10 @@ class Moved(Interruption):
     """Ends a call that its client repeats at another process."""
 
 
+class Refusal(RpcError):  # noqa: N818 - it is never raised
+    """Ends a call that has met a limit at the owner of its key, before its interceptors."""
+
+
 def count_end(history: CallHistory, call: ServerCall, outcome: Outcome) -> None:
     """Add a call that has ended to the history, and cancel it if it was interrupted."""
     peer = call.owner.peer
@@ -51,6 +55,9 @@ def count_end(history: CallHistory, call: ServerCall, outcome: Outcome) -> None:
     if isinstance(outcome, Moved):
         history.add_move()
         call.failed = True  # so that a limiter does not take its time for that of a run
+    elif isinstance(outcome, Refusal):
+        call.failed = True
+        history.add_error("refused", entry, peer, outcome, fault=True, cause=Cause.OVERLOAD)
     elif isinstance(outcome, Interruption):
         outcome.on_ended()
         reason = call.cancel_error()

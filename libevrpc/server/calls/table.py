@@ -194,6 +194,18 @@ class CallHost:
             if not self.is_watched:
                 self.begin_watch()
 
+    def restart(self, call: ServerCall) -> None:
+        """Run a call that was `SetAside` again, after this has returned. Thread-safe."""
+        self.loop.post(partial(self._restart, call))
+
+    def _restart(self, call: ServerCall) -> None:
+        call.started_s = call.returned_s = 0.0  # before `in_flight` is read, as in rule 2 of calls
+        call.run_over = False
+        if call.ended:
+            call.release()
+        else:
+            self.executors.start(call)
+
     def wake_stop(self) -> None:
         """Let a stopping loop check its work, unless more is left than the call that stops it."""
         if len(self.unfinished) <= 1:
@@ -407,7 +419,9 @@ class CallTable(TableCore):
         """Apply all rules to a request; then refuse it, or `enter` and start its call."""
         host = self.host
         credentials = self.credentials
-        if request.head.service.startswith(FORWARDED_PREFIX) and self._unwrap(request):
+        if request.head.service.startswith(FORWARDED_PREFIX) and _unwrap(
+            request, host, credentials
+        ):
             self.admit(request)
             return
         entry = host.methods.find(*request.head.name, request.streams)
@@ -431,20 +445,11 @@ class CallTable(TableCore):
         else:
             self._start_if_room(request, entry, token_name)
 
-    def _unwrap(self, request: Request) -> bool:
-        """Unwrap a forwarded request; return True if it may take the shortcuts of any other."""
-        unwrap_forwarded(request)
-        head = request.head
-        entry = self.host.methods.by_name.get(head.name)
-        if entry is None or type(head) is not Forwarded:
-            return False
-        return self.credentials.check_forwarded(head, entry.check_forwarder, "") == ""
-
     def _start_if_room(self, request: Request, entry: MethodEntry, token_name: str) -> None:
         """Start a call that may be made, unless its method has too many."""
         host = self.host
         # It is read once, since another thread may turn a `DeadlineLimiter` off.
-        limiter = None if entry.keyed else entry.limiter  # The gate applies that at the owner.
+        limiter = None if entry.has_owners else entry.limiter  # The gate applies it at the owner.
         error = None
         may_be_excess = self.poller.now_s < entry.queue.misses.until_s
         if may_be_excess and not host.admits(request, entry, self):
@@ -610,10 +615,6 @@ class CallTable(TableCore):
         """See `CallOwner`."""
         return self.credentials.identities(call.token_name, call.request.head)
 
-    def proof_of(self, call: ServerCall) -> tuple[tuple[str, ...], bytes]:
-        """See `CallOwner`."""
-        return self.credentials.proof_of(call.request)
-
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `CallOwner`."""
         return self.owner.send_headers(request, fields, compress_type)
@@ -683,7 +684,7 @@ class CallTable(TableCore):
             self.postponed = None
         policy = self.host.policy
         for call in postponed.take_all() if postponed else ():
-            if (limiter := call.entry.limiter) is not None and not call.entry.keyed:
+            if (limiter := call.entry.limiter) is not None and not call.entry.has_owners:
                 if error := policy.acquire(limiter, call.entry, call.request):
                     self.finish(call, error)
                     call.after_run(None)
@@ -691,18 +692,6 @@ class CallTable(TableCore):
                 call.on_release = partial(policy.release, limiter)
             if call.request.oneway:
                 self._renew_deadline(call)
-            self.host.executors.start(call)
-
-    def restart(self, call: ServerCall) -> None:
-        """See `CallOwner`. Thread-safe."""
-        self.host.loop.post(partial(self._restart, call))
-
-    def _restart(self, call: ServerCall) -> None:
-        call.started_s = call.returned_s = 0.0  # before `in_flight` is read, as in rule 2 of calls
-        call.run_over = False
-        if call.ended:
-            call.release()
-        else:
             self.host.executors.start(call)
 
     def _renew_deadline(self, call: ServerCall) -> None:
@@ -833,6 +822,16 @@ class CallTable(TableCore):
         self._index = self._index or CallIndex(self.in_flight)
         self._index.update(self.last_number)
         return self._index
+
+
+def _unwrap(request: Request, host: CallHost, credentials: PeerCredentials) -> bool:
+    """Unwrap a forwarded request; return True if it may take the shortcuts of any other."""
+    unwrap_forwarded(request)
+    head = request.head
+    entry = host.methods.by_name.get(head.name)
+    if entry is None or type(head) is not Forwarded:
+        return False
+    return credentials.check_forwarded(head, entry.check_forwarder, "") == ""
 
 
 def _log_outcome(call_log: ServerCallLog, request: Request, outcome: Outcome) -> None:

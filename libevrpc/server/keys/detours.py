@@ -27,6 +27,10 @@ UNREACHABLE_S = 3.0
 """How long a call waits for an owner that cannot be reached. Centers remove a crashed server at
 once, so they probably lack a quorum by then."""
 
+_STREAM_PAUSE_S = 0.15
+"""A stream for another owner is refused only after this time, and as if at a limit. Its client then
+tries again, and has the new map by then."""
+
 _LOOK_S = 0.05
 """How often waiting calls are looked at between two maps, and an owner is tried again."""
 
@@ -72,7 +76,8 @@ class Detours:
         """Take a call that has left its thread."""
         call.was_postponed = True
         wait_s = min(WAITING_SHARE * (call.deadline_s - call.arrived_s), self._wait_s_max)
-        self._route(_Detour(call, slot, call.arrived_s + wait_s))
+        again_s = 0.0 if call.stream is None else monotonic_s() + min(_STREAM_PAUSE_S, wait_s / 4)
+        self._route(_Detour(call, slot, call.arrived_s + wait_s, again_s=again_s))
 
     def look_again(self) -> None:
         """Note that the map or the served slots have changed."""
@@ -92,12 +97,14 @@ class Detours:
         head = call.request.head
         with self._slots.lock:
             if self._slots.fences[detour.slot]:
-                call.owner.restart(call)
+                call.owner.host.restart(call)
                 return
             sent_fence = head.fence if type(head) is Forwarded else 0
             target = self.owner.other_owner(detour.slot, sent_fence) if self.owner else None
             has_failed = target is not None and target == detour.unreachable
-            may_go = target is not None and not (has_failed and now_s < detour.again_s)
+            may_go = target is not None and not (
+                (has_failed or call.stream) and now_s < detour.again_s
+            )
             is_hopeless = has_failed and (self.is_final or now_s >= detour.patient_until_s)
             error = None
             if is_hopeless or not may_go:
@@ -110,7 +117,7 @@ class Detours:
             self._thread.run(self._work, waiting_max=1)
         elif call.stream is not None:
             text = f"a stream is not forwarded, and its key belongs to {target[0]}"
-            call.owner.finish(call, RpcError(StatusCode.UNAVAILABLE, text))
+            call.owner.finish(call, RpcError(StatusCode.UNAVAILABLE, text, errno=Errno.LIMIT))
         else:
             assert self.forwarder is not None
             self.forwarder.forward(call, *target, partial(self._on_returned, detour, target))

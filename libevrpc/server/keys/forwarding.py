@@ -8,7 +8,7 @@ them only from a peer whose certificate has all names of its own.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sized
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any
@@ -20,7 +20,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.derived import tls_mode
 from libevrpc.config.server_settings import ServerSettings
-from libevrpc.encoding.compress import decompress
+from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import Lock
 from libevrpc.net.addresses import parse_endpoint
@@ -114,19 +114,12 @@ class Forwarder:
                 if type(head) is Forwarded
                 else request.engine.reply_type(entry, request)
             )
-            caller = call.owner.proof_of(call)
+            caller = call.owner.credentials.proof_of(request)
             field = forwarded_field(fence, reply_type or relay.content_type, *caller)
             connection = self._connection(address)
             on_done = partial(self._on_done, call, relay, on_returned)
             sent = new_client_call(connection.next_id(), call.deadline_s, on_done, None)
-            has_extras = request.attachment or request.log_id
-            frame = _encoder_of(entry.service, entry.method, relay.content_type).encode(
-                sent.correlation_id,
-                relay.payload,
-                max(1, math.ceil((call.deadline_s - monotonic_s()) * 1000.0)),
-                {**(request.user_fields or {}), FORWARDED_FIELD: field},
-                RequestExtras(request.attachment, log_id=request.log_id) if has_extras else None,
-            )
+            frame = self._frame(call, relay, sent.correlation_id, field)
         except Exception as exc:  # noqa: BLE001 - it is logged, or sent to the caller
             call.owner.finish(call, call.error_of(exc, None, in_reply=False))
             return
@@ -134,6 +127,33 @@ class Forwarder:
         call.on_cancel = lambda _: connection.cancel(sent)  # before `cancelled` is read
         if call.cancelled:
             connection.cancel(sent)
+
+    def _frame(self, call: ServerCall, relay: _Relay, correlation_id: int, field: str) -> Sized:
+        """Encode the request. The owner would end the connection at one beyond its limits.
+
+        Raises:
+            RpcError: it is too long.
+        """
+        request, payload, limits = call.request, relay.payload, self._limits
+        compress_type: int = 0
+        if len(payload) > limits.body_bytes_max // 2:  # It may have fitted only when compressed.
+            compress_type = CompressType.GZIP
+            payload = compress(compress_type, payload)
+        extras = None
+        if request.attachment or request.log_id or compress_type:
+            extras = RequestExtras(request.attachment, compress_type, request.log_id)
+        frame = _encoder_of(relay.service, relay.method, relay.content_type).encode(
+            correlation_id,
+            payload,
+            max(1, math.ceil((call.deadline_s - monotonic_s()) * 1000.0)),
+            {**(request.user_fields or {}), FORWARDED_FIELD: field},
+            extras,
+        )
+        meta_bytes = len(frame) - len(payload) - len(request.attachment)
+        if len(frame) > limits.body_bytes_max or meta_bytes > limits.header_bytes_max:
+            text = "the request is too long to be forwarded (body_bytes_max, header_bytes_max)"
+            raise RpcError.from_errno(Errno.BAD_REQUEST, text)
+        return frame
 
     def _connection(self, address: str) -> ClientConnection:
         with self._lock:

@@ -13,6 +13,7 @@ from libevrpc.call.keys import DeclaredKey, bytes_of
 from libevrpc.errors import Errno, RpcError
 from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall, SetAside
+from libevrpc.server.calls.endings import Refusal
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.keys.values import Slots
 from libevrpc.server.services.methods import MethodEntry
@@ -27,15 +28,15 @@ class Gate:
 
     A key always gets one worker. The further calls of all keys together get fewer than half of the
     workers. The rest wait in the *line* of their key, without a thread, until one of its calls
-    returns. Streams and async calls have no line. Thread-safe.
+    returns. A key's streams have a second line, since they may never return. Thread-safe.
 
     Args:
         workers, line_max: the settings `workers` and `queue_max`.
         detour: takes a call whose slot is not served here, and that slot.
 
     Attributes:
-        workers: by key, how many its calls have.
-        lines: by key, the waiting calls with their slot.
+        workers: by line, how many its calls have. A line is named by its key, or by `(key,)`.
+        lines: the waiting calls of each, with their slot.
     """
 
     __slots__ = ("__dict__", "lines", "slots", "workers")  # C reads only slots
@@ -64,7 +65,7 @@ class Gate:
         find = self._key.typed_finder() if is_typed else self._key.finder()
         inner: _Around = entry.around or ServerCall.invoke
         streams_requests = entry.streams.requests
-        has_line = not (entry.is_async or any(entry.streams))
+        is_stream = any(entry.streams)
         enter, leave = self.enter, self.leave
 
         def around(call: ServerCall, arguments: Any) -> Any:
@@ -76,13 +77,14 @@ class Gate:
                 key = find(request[1] if is_typed else request)
             except _NO_KEY as exc:
                 raise self._error_of(exc) from None
-            enter(call, key, has_line)
+            line = (key,) if is_stream else key
+            enter(call, key, line)
             try:
-                if entry.limiter is not None:
+                if entry.limiter is not None and entry.has_owners:
                     self._acquire(call)
                 return inner(call, arguments)
             finally:
-                leave(call, key, has_line)
+                leave(call, line)
 
         async def around_async(call: ServerCall, arguments: Any) -> Any:
             request = arguments
@@ -93,24 +95,24 @@ class Gate:
                 key = find(request[1] if is_typed else request)
             except _NO_KEY as exc:
                 raise self._error_of(exc) from None
-            enter(call, key, False)
+            enter(call, key, None)
             try:
-                if entry.limiter is not None:
+                if entry.limiter is not None and entry.has_owners:
                     self._acquire(call)
                 return await inner(call, arguments)
             finally:
-                leave(call, key, False)
+                leave(call, None)
 
         entry.around = around_async if entry.is_async else around
-        entry.keyed = True
+        entry.has_owners = not self._key.spill
 
     def _error_of(self, exc: Exception) -> RpcError:
         text = f"the request lacks a valid key {self._key.path}: {exc}"
         return RpcError.from_errno(Errno.BAD_REQUEST, text)
 
     @accelerated
-    def enter(self, call: ServerCall, key: object, has_line: bool) -> None:
-        """Begin the visit of a call.
+    def enter(self, call: ServerCall, key: object, line: object) -> None:
+        """Begin the visit of a call, which waits in `line` for a worker unless that is None.
 
         Raises:
             RpcError: the key is invalid.
@@ -124,12 +126,12 @@ class Gate:
         with slots.lock:
             if not (fence := slots.fences[slot]):
                 raise SetAside(partial(self._detour, call, slot))
-            if has_line:
-                if workers := self.workers.get(key, 0):
+            if line is not None:
+                if workers := self.workers.get(line, 0):
                     if not self._spare_workers:
-                        raise SetAside(partial(self._join_line, call, key, slot))
+                        raise SetAside(partial(self._join_line, call, line, slot))
                     self._spare_workers -= 1
-                self.workers[key] = workers + 1
+                self.workers[line] = workers + 1
             slots.visits[slot] += 1
             call.visit = slots, key, slot, fence
 
@@ -137,12 +139,12 @@ class Gate:
         """Give a call its place in its method's limiter, which applies only at the owner."""
         if (limiter := call.entry.limiter) is not None:
             if error := self._policy.acquire(limiter, call.entry, call.request):
-                raise error
+                raise SetAside(partial(call.owner.finish, call, _refusal(error.text)))
             call.on_release = partial(self._policy.release, limiter)
             call.update_shortcut()
 
     @accelerated
-    def leave(self, call: ServerCall, key: object, has_line: bool) -> None:
+    def leave(self, call: ServerCall, line: object) -> None:
         """Free the worker of a call whose handler is done. A deferred reply prolongs the visit."""
         controller = call.controller
         goes_on = (
@@ -155,11 +157,11 @@ class Gate:
             if (visit := call.visit) is not None and not goes_on:  # see `end_visit`
                 call.visit = None
                 slots.visits[visit[2]] -= 1
-            if has_line and (workers := self.workers.pop(key)) > 1:
-                self.workers[key] = workers - 1
+            if line is not None and (workers := self.workers.pop(line)) > 1:
+                self.workers[line] = workers - 1
                 self._spare_workers += 1
-            if has_line and self.lines:
-                self._start_next(key)
+            if line is not None and self.lines:
+                self._start_next(line)
 
     def _leave_deferred(self, call: ServerCall) -> None:
         with self.slots.lock:
@@ -167,45 +169,45 @@ class Gate:
 
     # -- lines --------------------------------------------------------------------------
 
-    def _join_line(self, call: ServerCall, key: object, slot: int) -> None:
+    def _join_line(self, call: ServerCall, name: object, slot: int) -> None:
         has_waited = call.was_postponed
         call.was_postponed = True
         with self.slots.lock:
-            if key not in self.workers or not self.slots.fences[slot]:  # This has just changed.
-                call.owner.restart(call)
+            if name not in self.workers or not self.slots.fences[slot]:  # This has just changed.
+                call.owner.host.restart(call)
                 return
-            line = self.lines.setdefault(key, OrderedDict())
+            line = self.lines.setdefault(name, OrderedDict())
             if has_room := has_waited or len(line) < self._line_max:
                 line[call] = slot
                 line.move_to_end(call, last=not has_waited)
         if not has_room:
             text = f"{len(line)} calls of {self.slots.name} wait for this key already"
-            call.owner.finish(call, RpcError.from_errno(Errno.LIMIT, text))
-        elif not call.add_end_hook(partial(self._on_end, call, key)):
-            self._on_end(call, key)
+            call.owner.finish(call, _refusal(text))
+        elif not call.add_end_hook(partial(self._on_end, call, name)):
+            self._on_end(call, name)
 
-    def _on_end(self, call: ServerCall, key: object) -> None:
+    def _on_end(self, call: ServerCall, name: object) -> None:
         """Take an ended call out of its line. If it had its turn and never ran, pass that on."""
         with self.slots.lock:
-            line = self.lines.get(key)
+            line = self.lines.get(name)
             if line is not None:
                 line.pop(call, None)
-                if not line or key not in self.workers:
-                    self._start_next(key)
+                if not line or name not in self.workers:
+                    self._start_next(name)
 
-    def _start_next(self, key: object) -> None:
-        line = self.lines.get(key)
+    def _start_next(self, name: object) -> None:
+        line = self.lines.get(name)
         if line:
             call, _ = line.popitem(last=False)
-            call.owner.restart(call)
+            call.owner.host.restart(call)
         if not line:
-            self.lines.pop(key, None)
+            self.lines.pop(name, None)
 
     def empty_closed_lines(self) -> None:
         """Let the calls that wait for a key follow its slot to the next owner. Under the lock."""
-        for key, line in list(self.lines.items()):
+        for name, line in list(self.lines.items()):
             while line and not self.slots.fences[next(iter(line.values()))]:
-                self._start_next(key)
+                self._start_next(name)
 
 
 def end_visit(call: ServerCall) -> None:
@@ -214,6 +216,10 @@ def end_visit(call: ServerCall) -> None:
         slots, _, slot, _ = call.visit
         call.visit = None
         slots.visits[slot] -= 1
+
+
+def _refusal(text: str) -> RpcError:
+    return Refusal.from_errno(Errno.LIMIT, text)
 
 
 def _decoded(call: ServerCall, message: bytes | None) -> object:

@@ -221,4 +221,4 @@ class Hold(Generic[Value]):
 
 
 def _error_without_visit(call: ServerCall) -> Exception:
-    return call.cancel_error() if call.entry.keyed and call.ended else UsageError(_OUTSIDE)
+    return call.cancel_error() if call.cancelled else UsageError(_OUTSIDE)

@@ -155,6 +155,8 @@ class Values:
         entry = self.by_key.get(key)
         if entry is None:
             if len(self.by_key) >= self._entries_max:
+                self.evict()  # The saves may work again, and no holder is left to begin them.
+            if len(self.by_key) >= self._entries_max:
                 text = f"{self._slots.name} has {len(self.by_key)} keys in memory, and cannot evict"
                 raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"{text} them as fast as others come")
             entry = self.by_key[key] = Entry(self, key, slot, {}, OrderedDict(), busy=True)

@@ -54,7 +54,7 @@ class MethodEntry:
         declared_kinds: the classes of those exceptions.
         is_async, streams: the kind of its handler.
         batcher: the `Batcher` of a handler that is batched.
-        keyed: its service declares a key, so `around` begins with the gate of `keys/gate.py`.
+        has_owners: its service declares a key that may not spill; see `keys/gate.py`.
         check_forwarder: takes a forwarded request's head and the names in its peer's certificate,
             and returns why it is refused. None: the method takes no forwarded calls.
         decode_result: of a typed method: reads a result in a content type.
@@ -95,10 +95,10 @@ class MethodEntry:
         "encode",
         "fast",
         "handler",
+        "has_owners",
         "inline",
         "internal",
         "is_async",
-        "keyed",
         "latency",
         "limiter",
         "method",
@@ -145,7 +145,7 @@ class MethodEntry:
         self.declared_kinds: tuple[type, ...] = ()
         self.batcher = batcher
         self.doc = doc
-        self.keyed = False
+        self.has_owners = False
         self.check_forwarder: Callable[[Any, tuple[str, ...]], RpcError | None] | None = None
         self.decode_result: Callable[[bytes, int], Any] | None = None
         self.callers: frozenset[str] | None = None
