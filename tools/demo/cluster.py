@@ -70,7 +70,7 @@ class Stage:
         self._cluster = CenterCluster(folder, centers)
         self.center_address = {each: self._cluster.address(each) for each in self._cluster.ids}
         self.server_address = free_addresses(servers)
-        self.counter_address = free_addresses(COUNTERS)
+        self.counter_address = dict.fromkeys(range(1, COUNTERS + 1), "")
         self.counts = folder / "counts"
         self.centers: dict[int, Process] = {}
         self.servers: dict[int, Process] = {}
@@ -89,7 +89,8 @@ class Stage:
         )
 
     def start_counter(self, number: int) -> None:
-        """Launch a counter at its own address."""
+        """Launch a counter at a new address, since the one that it replaces may still listen."""
+        self.counter_address[number] = free_addresses(1)[1]
         self.counts.mkdir(exist_ok=True)
         program = str(ROOT / "tools" / "demo" / "counter.py")
         words = [program, self.counter_address[number], self._cluster.target(), str(self.counts)]
@@ -340,6 +341,7 @@ class Demo:
         """Restart one counter after the other while calls count, and check every count."""
         numbers, tally = list(self.stage.counter_address), self.findings.by_key
         self._start_counters(*numbers)
+        self.await_settled("the counters started")
         self.screen.print_event(f"{COUNTERS} counters keep the counts of {USERS} users in memory")
         with (
             self.stage.connect() as client,
@@ -349,14 +351,16 @@ class Demo:
             for number in numbers:
                 text = f"restart counter {number}: it saves its keys and hands them over"
                 self.screen.print_event(text, "bold yellow")
-                self._stop_counters(number)
-                self._start_counters(number)
+                with self._stopping_counters(number):
+                    self._start_counters(number)
+                self.await_settled(f"counter {number} started again")
                 counting.await_every_user()
                 self.screen.print_event(
                     f"  counter {number} is back: {tally.calls:,} calls by key,"
                     f" {tally.failed} failed, {tally.wrong} wrong counts"
                 )
-        self._stop_counters(*numbers)
+        with self._stopping_counters(*numbers):
+            self._states |= {f"counter {number}": "stopped" for number in numbers}
         counting.check_saved(self.stage.counts)
         self.screen.print_event(f"  the counters have saved all counts: {tally.wrong} are wrong")
 
@@ -367,21 +371,20 @@ class Demo:
         for number in numbers:
             self.stage.counters[number].first_line()
             self._states[f"counter {number}"] = "running"
-        self.await_settled("a counter started")
 
-    def _stop_counters(self, *numbers: int) -> None:
-        for number in numbers:
-            self._states[f"counter {number}"] = "saving"
-            self.stage.counters[number].stdin.close()
-        for number in numbers:
-            process = self.stage.counters.pop(number)
+    @contextlib.contextmanager
+    def _stopping_counters(self, *numbers: int) -> Iterator[None]:
+        """Let counters stop during the block, and then wait for their end."""
+        processes = [self.stage.counters.pop(number) for number in numbers]
+        for process in processes:
+            process.stdin.close()
+        yield
+        for process in processes:
             if status := process.wait():
-                self.problem(f"counter {number} ended with status {status}:\n{process.log_tail()}")
-            self._states[f"counter {number}"] = "stopped"
+                self.problem(f"a counter ended with status {status}:\n{process.log_tail()}")
 
     def kill_every_center(self) -> None:
         """SIGKILL every center, and count the calls that the client makes without them."""
-        self.rest(self.pace.rest_s)
         processes, self.stage.centers = self.stage.centers, {}
         for number, process in processes.items():
             process.begin_kill()
