@@ -193,6 +193,14 @@ def test_the_first_rule_that_allows_a_try_decides(name):
     assert decide(failed, history, allowed, NOW_S) == expected
 
 
+@pytest.mark.parametrize(
+    ("failed", "tried"), [(BUSY, ()), (UNSENT, (ONE,)), (STOPPING, (ONE,)), (NO_SERVICE, (ONE,))]
+)
+def test_an_owned_key_leaves_its_server_only_if_that_is_gone_or_lacks_the_service(failed, tried):
+    decision = decide(failed, NEW, replace(retrying(), keeps_server=True), NOW_S)
+    assert (decision.action, decision.history.tried) == (Action.RETRY, tried)
+
+
 @pytest.mark.parametrize(("counted", "delay_s"), [(0, 0.005), (1, 0.01), (2, 0.02), (6, 0.2)])
 def test_the_delay_of_a_retry_doubles_from_5_to_200_ms(counted, delay_s):
     history = History(counted=counted)

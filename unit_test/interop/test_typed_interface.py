@@ -60,6 +60,26 @@ libevrpc.RpcClient(balancer="roundrobin")  # wrong
 client.refined  # wrong
 from libevrpc import RPCClient  # wrong
 
+@libevrpc.service(key="user", spill=False)
+class Quota:
+    def __init__(self) -> None:
+        self.plain = libevrpc.PerKey(self.load, self.save, size_max=10)
+        self.awaited = libevrpc.PerKey(self.load_async)
+    def load(self, user: str, fence: int) -> list[int]: return [fence]
+    async def load_async(self, user: str, fence: int) -> list[int]: return [fence]
+    async def save(self, user: str, value: list[int]) -> None: ...
+    async def admit(self, user: str) -> None:
+        with self.plain.hold(user, shared=True) as value:
+            value.append(1)
+            value.append("plain")  # wrong
+        async with self.awaited.hold(user) as other:
+            other.append(1)
+            other.append("awaited")  # wrong
+        self.plain.hold(7)  # wrong
+
+libevrpc.service(key=["user"])  # wrong
+libevrpc.RpcServer().add_service(Quota(), key="user", spill=True)
+
 def intercept(call: libevrpc.Call) -> None:
     call.controller.response_fields["a"] = call.controller.identity
     call.controller.attachment = call.controller.response_attachment

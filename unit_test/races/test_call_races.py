@@ -7,9 +7,10 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
+from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, service
 from libevrpc.server.calls.call import call_of
 from libevrpc.server.executors.workers import WorkerPool
+from libevrpc.server.server import parts_of
 
 pytestmark = pytest.mark.untraced
 
@@ -232,3 +233,40 @@ def test_a_message_wakes_a_coroutine_that_begins_to_wait(race, connect, asyncio_
     with pair.client.open_stream("Service.talk") as stream:
         for _ in race.schedules("call/stream"):
             assert race.run(receive, partial(pair.service.stream.send, b"news"))[0] == b"news"
+
+
+@service(key="user")
+class Keyed:
+    def __init__(self):
+        self.ran = []
+
+    def run(self, user: str) -> None:
+        self.ran.append(user)
+
+
+def test_a_call_that_ends_as_it_is_restarted_is_released_and_runs_at_most_once(
+    race, connect, monkeypatch
+):
+    def set_aside(_, call, slot):
+        waiting.append(call)
+
+    waiting, pair, keyed = [], connect(concurrency_max="1"), Keyed()
+    monkeypatch.setattr("libevrpc.server.keys.detours.Detours.begin", set_aside)
+    pair.server.add_object(keyed)
+    served = parts_of(pair.server).services.keys._services()[0].slots  # noqa: SLF001
+    fences = served.fences
+    for _ in race.schedules(CALL, TABLE, "server/keys/gate"):
+        keyed.ran.clear()
+        served.fences = [0] * len(fences)
+        future = pair.client.future("Keyed.run", "ada")
+        race.settle()
+        served.fences, call = fences, waiting.pop()
+        error = RpcError(StatusCode.ABORTED, "as asked")
+        race.run(partial(call.owner.restart, call), partial(call.owner.finish, call, error))
+        assert (outcome_of(future), len(keyed.ran)) in {
+            (None, 1),
+            (StatusCode.ABORTED, 0),
+            (StatusCode.ABORTED, 1),
+        }
+        assert (pair.server.statistics().unfinished, sum(served.visits)) == (0, 0)
+    assert pair.client.call("Keyed.run", "ada") is None

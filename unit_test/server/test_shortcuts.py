@@ -49,11 +49,18 @@ class AsyncEcho(InlineEcho):
         return super().echo(message, controller)
 
 
+class KeyedEcho(InlineEcho):
+    key = "request"
+
+    def echo(self, message, controller):
+        return super().echo(message, controller)
+
+
 def observe(world, caplog, handler, wire, settings):
     """Make calls of each kind; return all that their caller, handler and operator can see."""
     caplog.clear()
     server = RpcServer("127.0.0.1:0", threads=1, **settings)
-    server.add_service(handler, ECHO)
+    server.add_service(handler, ECHO, key=getattr(handler, "key", None))
     with server, RpcClient(server.address, wire=wire, retries_max=0, timeout_s=3) as client:
         futures = []
         for text in ("first", "second", "callback", "fail", "long", "defer", "last"):
@@ -71,7 +78,9 @@ def observe(world, caplog, handler, wire, settings):
 
 @pytest.mark.slow
 @pytest.mark.virtual
-@pytest.mark.parametrize(("handler", "wire"), [(InlineEcho, "prpc"), (AsyncEcho, "grpc")])
+@pytest.mark.parametrize(
+    ("handler", "wire"), [(InlineEcho, "prpc"), (AsyncEcho, "grpc"), (KeyedEcho, "prpc")]
+)
 @pytest.mark.parametrize(
     "settings",
     [

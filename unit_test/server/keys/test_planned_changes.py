@@ -1,0 +1,493 @@
+"""A planned change fails no call and loses no count: the save ends before the next load begins."""
+
+import asyncio
+import contextvars
+import queue
+import threading
+from collections.abc import AsyncIterator
+
+import pytest
+
+import libevrpc
+from libevrpc import UsageError
+from unit_test.support.fleets import KEYS, Counter, counting, fails, keys_of, owners_among
+from unit_test.support.rpc import WAIT_S, wait_until
+
+pytestmark = pytest.mark.live
+slow = pytest.mark.slow
+
+
+class Pair:
+    """Two servers of the counter that share the keys, and proxies that reach them in three ways."""
+
+    def __init__(self, fleet, store, **settings):
+        self._fleet = fleet
+        self.first = fleet.serve(Counter(store), **settings)
+        self.second = fleet.serve(Counter(store))
+        self.routed = fleet.client().proxy(Counter)
+        self.at_first = fleet.client(self.first.address).proxy(Counter)
+        self.at_second = fleet.client(self.second.address).proxy(Counter)
+        self.owners = self.shared_by(self.first, self.second)
+        self.key, *self.other_keys = keys_of(self.first, self.owners)
+
+    def shared_by(self, *services):
+        return owners_among(self.at_second.where, *services)
+
+    def counting(self):
+        """Count through a client that follows the map, and through one that never learns of it."""
+        return counting(self.routed.add, self.routed.add_async, self.at_second.add)
+
+    def block(self, pool):
+        """Let a call hold `key` at the first server; return its future."""
+        future = pool.submit(self.at_first.block, self.key)
+        wait_until(lambda: self.first.entered)
+        return future
+
+
+@pytest.fixture
+def pair(fleet, store):
+    made = Pair(fleet, store)
+    yield made
+    made.first.release.set()
+
+
+def test_a_stop_and_a_join_keep_all_counts(fleet, store, pair):
+    with pair.counting() as counts:
+        pair.first.server.stop()
+        assert pair.first not in store.loaded.values()
+        third = fleet.serve(Counter(store))
+        pair.shared_by(pair.second, third)
+    for each in (third, pair.second):
+        each.server.stop()
+    assert (store.counts, store.loaded) == (counts, {})
+
+
+@slow
+def test_a_server_that_returns_to_its_address_gets_its_keys_back(fleet, store, pair):
+    third = fleet.serve(Counter(store))
+    before = pair.shared_by(pair.first, pair.second, third)
+    with pair.counting():
+        pair.first.server.stop()
+        pair.shared_by(pair.second, third)
+        again = fleet.serve(Counter(store), listen=pair.first.address)
+        after = pair.shared_by(again, pair.second, third)
+    assert keys_of(again, after) == keys_of(pair.first, before)
+    assert keys_of(third, after) == keys_of(third, before)
+
+
+@slow
+def test_all_servers_may_stop_at_once(store, pair, pool):
+    counts = {key: pair.routed.add(key) for key in KEYS}
+    list(pool.map(lambda each: each.server.stop(), (pair.first, pair.second)))
+    assert (store.counts, store.loaded) == (counts, {})
+
+
+ABSENCES = {
+    "drain": (lambda server: server.drain(), lambda server: server.resume()),
+    "ready": (lambda server: server.set_ready(False), lambda server: server.set_ready(True)),
+}
+
+
+@slow
+@pytest.mark.parametrize("name", ABSENCES)
+def test_a_server_gives_up_its_keys_and_gets_them_back(store, pair, name):
+    leave, come_back = ABSENCES[name]
+    with pair.counting():
+        for _ in range(2):
+            leave(pair.first.server)
+            pair.shared_by(pair.second)
+            assert pair.first not in store.loaded.values()
+            assert pair.at_first.where(pair.key) == pair.second.address
+            come_back(pair.first.server)
+            assert pair.shared_by(pair.first, pair.second) == pair.owners
+
+
+@slow
+@pytest.mark.parametrize("name", ABSENCES)
+def test_changes_in_quick_succession_keep_all_counts(pair, name):
+    leave, come_back = ABSENCES[name]
+    with pair.counting():
+        for pause_s in (0, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032):
+            for change in (leave, come_back):
+                change(pair.first.server)
+                threading.Event().wait(pause_s)
+        pair.shared_by(pair.first, pair.second)
+
+
+@slow
+def test_a_failing_ready_check_moves_the_keys(fleet, store):
+    failing = threading.Event()
+    pair = Pair(fleet, store, ready_check=lambda: not failing.is_set(), ready_check_s=0.01)
+    with pair.counting():
+        failing.set()
+        pair.shared_by(pair.second)
+        failing.clear()
+        assert pair.shared_by(pair.first, pair.second) == pair.owners
+
+
+@slow
+@pytest.mark.parametrize(("change", "value"), [("set_weight", 0.1), ("set_share", 10)])
+def test_a_weight_or_a_share_moves_keys(pair, change, value):
+    def count_of_first():
+        return sum(pair.routed.where(key) == pair.first.address for key in KEYS)
+
+    middle = 0.75 * count_of_first()
+    with pair.counting():
+        getattr(pair.first.server, change)(value)
+        wait_until(lambda: count_of_first() < middle)
+        getattr(pair.first.server, change)(None)
+        wait_until(lambda: count_of_first() > middle)
+
+
+@slow
+def test_a_service_that_is_removed_and_added_again_keeps_all_counts(store, pair):
+    server = pair.first.server
+    with pair.counting():
+        server.remove_service("Counter")
+        assert pair.first not in store.loaded.values()
+        pair.shared_by(pair.second)
+        again = Counter(store)
+        again.address = server.address
+        server.add_object(again)
+        pair.shared_by(again, pair.second)
+
+
+@slow
+def test_a_service_may_be_added_to_a_running_server(fleet, store, pair):
+    (server := fleet.server()).start()
+    late = Counter(store)
+    late.address = server.address
+    with pair.counting():
+        server.add_object(late)
+        pair.shared_by(pair.first, pair.second, late)
+
+
+@slow
+def test_a_service_that_is_still_saving_cannot_be_added_again(store, pair, pool):
+    blocked = pair.block(pool)
+    removal = pool.submit(pair.first.server.remove_service, "Counter")
+    wait_until(lambda: pair.at_second.where(pair.other_keys[0]) == pair.second.address)
+    with pytest.raises(UsageError, match="Counter"):
+        pair.first.server.add_object(Counter(store))
+    pair.first.release.set()
+    removal.result()
+    assert (blocked.result(), pair.at_second.add(pair.key)) == (1, 2)
+
+
+@slow
+@pytest.mark.parametrize("change", ["drain", "stop"])
+def test_a_held_key_moves_after_its_call_and_delays_no_other_key(store, pair, pool, change):
+    blocked = pair.block(pool)
+    changed = pool.submit(getattr(pair.first.server, change))
+    wait_until(lambda: {*map(pair.at_second.where, pair.other_keys)} == {pair.second.address})
+    waiting = [pool.submit(each.add, pair.key) for each in (pair.at_first, pair.at_second)]
+    wait_until(lambda: pair.second.server.statistics().in_flight == 2)
+    assert store.loaded[pair.key] is pair.first
+    pair.first.release.set()
+    assert [blocked.result(), *sorted(each.result() for each in waiting)] == [1, 2, 3]
+    changed.result()
+
+
+@slow
+def test_a_call_that_cannot_wait_for_a_hand_over_learns_why(fleet, pair, pool):
+    blocked = pair.block(pool)
+    pair.first.server.drain()
+    wait_until(lambda: pair.at_second.where(pair.other_keys[0]) == pair.second.address)
+    impatient = fleet.client(pair.second.address, retries_max=0, timeout_s=1.0).proxy(Counter)
+    with fails("(UNAVAILABLE|DEADLINE_EXCEEDED)") as caught:  # The reason may come too late.
+        impatient.add(pair.key)
+    assert f"{pair.first.address} has not handed" in caught.value.text or "DEAD" in str(
+        caught.value
+    )
+    pair.first.release.set()
+    assert (blocked.result(), pair.at_second.add(pair.key)) == (1, 2)
+
+
+@slow
+def test_a_drain_waits_for_the_saves(store, pair):
+    saved = threading.Event()
+    store.before_save = lambda key: saved.wait(WAIT_S)
+    pair.routed.add(pair.key)
+    assert not pair.first.server.drain(wait_s=1.3)
+    saved.set()
+    assert pair.first.server.drain(wait_s=WAIT_S)
+    assert store.counts == {pair.key: 1}
+
+
+@slow
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+@pytest.mark.parametrize("kind", ["download", "upload", "chat"])
+def test_an_open_stream_keeps_its_key_until_it_ends(fleet, store, pair, pool, wire, kind):
+    items = queue.SimpleQueue()
+    method = getattr(fleet.client(wire=wire).proxy(Counter), kind)
+    arguments = () if kind == "download" else (iter(items.get, None),)
+    finish = (lambda count: [count]) if kind == "upload" else list
+    stream = pool.submit(lambda: finish(method(pair.key, *arguments)))
+    try:
+        items.put(1)
+        wait_until(lambda: pair.key in store.loaded)
+        pair.first.server.drain()
+        wait_until(lambda: pair.at_second.where(pair.other_keys[0]) == pair.second.address)
+        waiting = pool.submit(pair.at_second.add, pair.key)
+        wait_until(lambda: pair.second.server.statistics().in_flight)
+        items.put(1)
+    finally:
+        items.put(None)
+        pair.first.release.set()
+    assert (stream.result()[-1], waiting.result()) == (2, 3)
+
+
+@slow
+@pytest.mark.parametrize("kind", ["download", "upload", "chat"])
+def test_a_stream_that_begins_during_a_hand_over_waits_at_the_next_owner(pair, pool, kind):
+    blocked = pair.block(pool)
+    pair.second.release.set()
+    pair.first.server.drain()
+    wait_until(lambda: pair.at_second.where(pair.other_keys[0]) == pair.second.address)
+    method, arguments = getattr(pair.at_second, kind), () if kind == "download" else ([1, 1],)
+    finish = (lambda count: [count]) if kind == "upload" else list
+    stream = pool.submit(lambda: finish(method(pair.key, *arguments)))
+    wait_until(lambda: pair.second.server.statistics().in_flight)
+    pair.first.release.set()
+    assert (blocked.result(), stream.result()[-1]) == (1, 3)
+
+
+@slow
+@pytest.mark.parametrize("change", ["drain", "stop"])
+def test_a_key_that_is_held_after_drain_s_is_abandoned_alone(fleet, store, pool, caplog, change):
+    pair = Pair(fleet, store, drain_s=0.3)
+    for key in KEYS:
+        pair.routed.add(key)
+    blocked = pair.block(pool)
+    store.loaded.pop(pair.key)  # It will never be saved.
+    changed = pool.submit(getattr(pair.first.server, change))
+    with fails("UNAVAILABLE", "drain_s"):
+        blocked.result()
+    assert pair.at_second.add(pair.key) == 1
+    pair.first.release.set()
+    changed.result()
+    assert {pair.at_second.add(key) for key in pair.other_keys} == {2}
+    [line] = [each for each in caplog.messages if "abandoned" in each]
+    assert "keys=1" in line
+    assert repr(pair.key) in line
+
+
+@slow
+def test_a_save_that_fails_at_a_move_is_repeated_before_the_next_load(store, pair, caplog):
+    failures = [OSError("the database is away")] * 2
+
+    def fail(key):
+        if failures:
+            raise failures.pop()
+
+    store.before_save = fail
+    pair.routed.add(pair.key)
+    pair.first.server.drain()
+    wait_until(lambda: pair.at_second.where(pair.key) == pair.second.address)
+    assert (pair.at_second.add(pair.key), failures) == (2, [])
+    assert "the database is away" in caplog.text
+
+
+@slow
+@pytest.mark.parametrize("fault", ["fails", "hangs"])
+def test_a_key_that_cannot_be_saved_is_abandoned_alone(fleet, store, caplog, monkeypatch, fault):
+    def spoil(key):
+        if key == pair.key:
+            assert fault == "hangs"
+            ended.wait(WAIT_S)
+            raise OSError
+
+    monkeypatch.setattr("libevrpc.server.keys.handover.SAVE_PATIENCE_S", 1.0)
+    pair, ended = Pair(fleet, store, drain_s=0.3), threading.Event()
+    for key in KEYS:
+        pair.routed.add(key)
+    store.before_save = spoil
+    store.loaded.pop(pair.key)
+    pair.first.server.stop()
+    ended.set()
+    store.before_save = bool
+    assert store.counts == dict.fromkeys(pair.other_keys, 1)
+    assert pair.at_second.add(pair.key) == 1
+    assert any("abandoned" in each and repr(pair.key) in each for each in caplog.messages)
+
+
+@slow
+@pytest.mark.parametrize("fault", ["fails", "ends"])
+def test_a_move_waits_for_a_load_that_has_outlived_its_call(fleet, store, pair, fault):
+    def hang(key):
+        store.before_load = bool
+        entered.set()
+        release.wait(WAIT_S)
+        assert fault == "ends"
+
+    entered, release = threading.Event(), threading.Event()
+    store.before_load = hang
+    call = fleet.client(pair.first.address).future("Counter.add", pair.key)
+    assert entered.wait(WAIT_S)
+    call.cancel()
+    pair.first.server.drain()
+    wait_until(lambda: pair.at_second.where(pair.other_keys[0]) == pair.second.address)
+    waiting = fleet.client(pair.second.address).future("Counter.add", pair.key)
+    wait_until(lambda: pair.second.server.statistics().in_flight)
+    wait_until(lambda: not pair.first.server.statistics().in_flight)
+    release.set()
+    assert waiting.result() == 1
+
+
+@slow
+def test_calls_that_wait_for_a_slow_key_follow_it_to_its_next_owner(fleet, store, pool):
+    pair = Pair(fleet, store, workers=4)
+    blocked = pair.block(pool)
+    client = fleet.client(pair.first.address)
+    calls = [client.future("Counter.add", pair.key) for _ in range(20)]
+    wait_until(lambda: pair.first.server.statistics().in_flight == 21)
+    pair.first.server.drain()
+    wait_until(lambda: pair.second.server.statistics().in_flight >= 18)
+    pair.first.release.set()
+    assert [blocked.result(), *sorted(each.result() for each in calls)] == [*range(1, 22)]
+
+
+@slow
+def test_one_way_calls_are_counted_once_through_a_stop(fleet, store, pair):
+    client = fleet.client(pair.second.address)
+    stop = threading.Thread(target=pair.first.server.stop)
+    for number in range(10):
+        for key in KEYS:
+            client.oneway("Counter.add", key)
+        if number == 3:
+            stop.start()
+    stop.join()
+    wait_until(lambda: {pair.at_second.read(key) for key in KEYS} == {10})
+
+
+@slow
+def test_the_only_server_keeps_or_regains_its_keys(fleet, store, pool):
+    only = fleet.serve(Counter(store))
+    counter = fleet.client(only.address).proxy(Counter)
+    assert counter.add("ada") == 1
+    only.server.drain(force=True)
+    assert counter.add("ada") == 2
+    only.server.resume()
+    only.server.set_ready(False)
+    wait_until(lambda: store.counts["ada"] == 2)
+    waiting = pool.submit(counter.add, "ada")
+    wait_until(lambda: only.server.statistics().in_flight)
+    only.server.set_ready(True)
+    assert waiting.result() == 3
+
+
+@slow
+def test_a_handler_may_stop_its_own_server(fleet, store):
+    @libevrpc.service(name="Counter")
+    class Stopping(Counter):
+        def stop(self, user: str) -> None:
+            self.add(user)
+            self.server.stop()
+
+    only = fleet.serve(Stopping(store))
+    fleet.client(only.address).oneway("Counter.stop", "ada")
+    assert only.server.wait(WAIT_S / 2)
+    assert store.counts == {"ada": 1}
+
+
+@slow
+@pytest.mark.parametrize("method", ["add", "add_async"])
+def test_more_calls_than_queue_max_may_wait_for_a_hand_over(fleet, store, pool, method):
+    first, second = (fleet.serve(Counter(store), queue_max=8) for _ in range(2))
+    client = fleet.client(second.address, retries_max=0)
+    where = client.proxy(Counter).where
+    key, other, *_ = keys_of(first, owners_among(where, first, second))
+    blocked = pool.submit(client.call, "Counter.block", key)
+    wait_until(lambda: first.entered)
+    first.server.drain()
+    wait_until(lambda: where(other) == second.address)
+    calls = []
+    for _ in range(100):
+        calls.append(client.future(f"Counter.{method}", key))
+        where(other)  # The calls arrive no faster than the workers could answer them.
+    first.release.set()
+    assert [blocked.result(), *sorted(each.result() for each in calls)] == [*range(1, 102)]
+
+
+@libevrpc.service(name="Counter")
+class Lasting(Counter):
+    """Has calls that last although no worker runs them."""
+
+    def deferred(self, user: str, controller) -> int:
+        def later():
+            self.release.wait(WAIT_S)
+            reply(self.add(user))
+
+        reply = controller.defer().reply
+        threading.Thread(target=contextvars.copy_context().run, args=[later]).start()
+        self.entered.append(user)
+
+    async def watch(self, user: str, controller) -> AsyncIterator[int]:
+        yield await self.add_async(user)
+        await controller.wait_stopping_async()
+        yield await self.add_async(user)
+
+
+@slow
+def test_a_deferred_reply_keeps_its_key(fleet, store):
+    first = fleet.serve(Lasting(store))
+    client = fleet.client(first.address)
+    deferred = client.future("Counter.deferred", "ada")
+    wait_until(lambda: first.entered)
+    second = fleet.serve(Lasting(store))
+    first.server.set_ready(False)
+    owners_among(client.proxy(Lasting).where, second)
+    waiting = client.future("Counter.add", "ada")
+    wait_until(lambda: second.server.statistics().in_flight)
+    first.release.set()
+    assert (deferred.result(), waiting.result()) == (1, 2)
+
+
+@slow
+def test_an_endless_stream_learns_of_the_stop_in_time_for_the_save(fleet, store):
+    only = fleet.serve(Lasting(store), drain_s=5 * WAIT_S)
+    stream = fleet.client(only.address).proxy(Lasting).watch("ada")
+    assert next(stream) == 1
+    only.server.stop()
+    assert ([*stream], store.counts) == ([2], {"ada": 2})
+
+
+@slow
+def test_a_handler_may_call_another_service_of_its_server_during_a_stop(fleet, store, pool):
+    @libevrpc.service(key="user")
+    class Outer:
+        def add(self, user: str) -> int:
+            entered.set()
+            libevrpc.current_controller().wait_stopping(WAIT_S)
+            return pair.routed.add(pair.key) + pair.at_first.add(pair.key)
+
+    pair, entered = Pair(fleet, store), threading.Event()
+    pair.first.server.add_object(Outer())
+    call = fleet.client(pair.first.address).future("Outer.add", "ada")
+    assert entered.wait(WAIT_S)
+    pair.first.server.stop()
+    assert call.result() == 1 + 2
+
+
+@slow
+def test_a_server_on_the_programs_loop_hands_over_with_async_saves(fleet, store):
+    class Awaiting(Counter):
+        async def _load(self, user, fence):
+            return await asyncio.to_thread(super()._load, user, fence)
+
+        async def _save(self, user, value):
+            await asyncio.to_thread(super()._save, user, value)
+
+    async def main():
+        server = fleet.server()
+        server.add_object(service := Awaiting(store))
+        async with server:
+            service.address = server.address
+            await asyncio.to_thread(owners_among, counter.where, service, other)
+
+    other = fleet.serve(Counter(store))
+    counter = fleet.client(other.address).proxy(Counter)
+    with counting(counter.add, counter.add_async) as counts:
+        asyncio.run(main())
+    other.server.stop()
+    assert store.counts == counts
