@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from swarm.checks import LATE_S, check_deadline, describe
+from swarm.checks import LATE_S, REFUSALS, check_deadline, describe
 from swarm.drawing import Setup
 from swarm.history import WRITE_THROUGH, Called, Event, Struck, Used, Violation
-
-MISDIRECTED_STREAM = "a stream is not forwarded"
 
 
 def check_counters(setup: Setup, events: Sequence[Event]) -> list[Violation]:
@@ -23,7 +21,9 @@ def check_counters(setup: Setup, events: Sequence[Event]) -> list[Violation]:
         uses[use.key].append(use)
         runs[use.name].append(use.count)
     for call in (each for each in events if isinstance(each, Called)):
-        kinds = [*check_call(setup, call, runs[call.name], stops), *check_deadline(call)]
+        kinds = [*check_call(setup, call, runs[call.name], stops)]
+        if call.protocol != "http":  # Its time-out only begins when a server reads the request.
+            kinds += check_deadline(call)
         found += [Violation(kind, f"{call.protocol} {call.key} {describe(call)}") for kind in kinds]
         if call.answer:
             answers[call.key].append(call.answer)
@@ -58,8 +58,8 @@ def check_call(setup: Setup, call: Called, runs: list[int], stops: list[Struck])
 
 def may_miss(setup: Setup, call: Called, stops: list[Struck]) -> bool:
     """Return whether a call may find no handler, although all changes are planned."""
-    if MISDIRECTED_STREAM in call.text and call.reads_stream:
-        return True
+    if call.reads_stream and not call.routed and call.errno in REFUSALS:
+        return True  # A stream is not forwarded, and a list's retries may all miss its owner.
     # A stop closes connections. That fails a caller without GOAWAY or without a second server.
     if setup.counters == "centers" and (call.protocol in ("prpc", "grpc") or "key" in call.text):
         return False

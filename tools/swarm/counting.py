@@ -134,11 +134,12 @@ class Adder:
 @contextmanager
 def center() -> Iterator[None]:
     """Run a center. It removes silent servers soon only if the seed has harsh faults."""
-    folder = stage().folder
-    (folder / "centers").write_text(f"1 {stage().host} {CENTER_PORT + 1} {CENTER_PORT}\n")
+    folder, host = stage().folder, stage().host
+    # Servers learn the listed address, which must not let the first one bypass its relay.
+    (folder / "centers").write_text(f"1 {stage().center_host(0)} {CENTER_PORT + 1} {CENTER_PORT}\n")
     expiry_s = EXPIRY_S if stage().setup.is_harsh else LONG_S
     settings = f"expiry_s={expiry_s}\nreport_s=0.25\nslow_start_s=1\nsuspect_percent=100\n"
-    (folder / "center.ini").write_text(f"[center]\n{settings}")
+    (folder / "center.ini").write_text(f"[center]\nclient_bind={host}\n{settings}")
     words = [sys.executable, "-P", "-m", "center", "--id", "1", "--config", f"{folder}/center.ini"]
     words += ["--centers-list", f"{folder}/centers", "--data-dir", f"{folder}/center"]
     process = Process(words, folder / "center.log", {"PYTHONPATH": os.environ["PYTHONPATH"]})

@@ -84,6 +84,10 @@ class Stage:
         ports = self.ports(node)
         return [f"{self.host}:{port}" for port in ports[1:] or ports]
 
+    def center_host(self, node: int) -> str:
+        """Return where a server finds the center. Only the first server can be cut off from it."""
+        return self.relay_host if "cut_off" in self.setup.faults and node == 0 else self.host
+
     def server_settings(self) -> dict[str, Any]:
         """Return the keyword arguments of a server."""
         setup = self.setup
@@ -115,10 +119,8 @@ class Stage:
         # With this file, callers need certificates, whose names a forwarded call has to keep.
         settings = without_zeros(tls_ca_file=setup.tls and str(self.folder / "all.pem"))
         if setup.counters == "centers":
-            # Only the first server can be cut off, since the center has one relay.
-            host = self.relay_host if "cut_off" in setup.faults and node == 0 else self.host
-            settings |= {"registry": f"center://{host}:{CENTER_PORT}", "registry_tls": "off"}
-            settings["report_s"] = 0.25
+            settings["registry"] = f"center://{self.center_host(node)}:{CENTER_PORT}"
+            settings |= {"registry_tls": "off", "report_s": 0.25}
         if "cut" in setup.faults:
             settings["advertise"] = f"{self.relay_host}:{self.ports(node)[0]}"
         return settings
