@@ -31,8 +31,9 @@ def made(request):
 
 @pytest.mark.parametrize("name", BALANCERS)
 def test_an_owned_key_has_the_server_of_the_same_plain_key(made, name):
-    owners = [made(name)._pick_(0.0, OwnedKey(key)) for key in KEYS]
-    assert owners == [made(name)._pick_(0.0, key) for key in KEYS]
+    first, second = made(name), made(name)
+    owners = [first._pick_(0.0, OwnedKey(key)) for key in KEYS]
+    assert owners == [second._pick_(0.0, key) for key in KEYS]
     assert {*owners} == {*SERVERS}
 
 

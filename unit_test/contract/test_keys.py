@@ -23,7 +23,6 @@ from unit_test.contract.ways import (
     Handlers,
     Site,
     Way,
-    echo,
     over,
 )
 from unit_test.support.fleets import Fleet, fails
@@ -148,6 +147,30 @@ class KeyedSite(Site):
         self.server.add_object(Mirror())
 
 
+SLOW_CASES = ("plain-direct", "plain-forwarded", "tls-forwarded")
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        "interceptor-forwarded",
+        *(pytest.param(x, marks=pytest.mark.slow) for x in SLOW_CASES),
+    ],
+)
+def case(request):
+    return request.param.split("-")
+
+
+@pytest.fixture(scope="module")
+def setup_name(case):
+    return case[0]
+
+
+@pytest.fixture(scope="module")
+def route(case):
+    return case[1]
+
+
 @pytest.fixture(scope="module")
 def sites(setup_name, certificates, tmp_path_factory):
     with Fleet(tmp_path_factory.mktemp("fleet")) as fleet:
@@ -157,23 +180,14 @@ def sites(setup_name, certificates, tmp_path_factory):
         ]
 
 
-@pytest.fixture(
-    scope="module", params=[pytest.param("direct", marks=pytest.mark.slow), "forwarded"]
-)
-def route(request):
-    return request.param
-
-
 @pytest.fixture(scope="module")
 def shared_site(sites, route):
     """Give the owner's site, whose clients call the other server if the calls are forwarded."""
     owner, other = sites
     other.behaviour = lambda *_: pytest.fail("a handler has run at another server than the owner")
-    own_address, owner._clients = owner.address, {}  # noqa: SLF001
-    owner.address = own_address if route == "direct" else other.address
+    owner.address = owner.address if route == "direct" else other.address
     assert Way(owner, "prpc", "Worker").call() is not None
     yield owner
-    owner.address = own_address
     assert "server" not in other.intercepted
     assert not other.shop.seen
     wait_until(lambda: not other.server.statistics().unfinished)
@@ -194,7 +208,7 @@ def test_a_result_arrives_whole_and_is_intercepted_once(way, setup_name):
 
 @pytest.fixture
 def quick_way(way):
-    """Give a way without the calls that warm a worker up, which a key never has to itself."""
+    """Give a way that saves the time for the calls that warm a worker up."""
     way.behave = lambda behaviour: setattr(way.site, "behaviour", behaviour) or behaviour
     return way
 
@@ -354,15 +368,14 @@ def test_a_one_way_call_runs_once_and_outlives_its_connection(quick_way):
         assert seen.get(timeout=WAIT_S) == (True, False)
 
 
-def test_only_the_owners_limit_counts(site, sites):
+def test_only_the_owners_limit_counts(site):
     entered, release = threading.Event(), threading.Event()
     site.behaviour = lambda text, _: entered.set() or release.wait(WAIT_S)
     first = site.client("prpc").future("Values.BareWorker", "hi")
     assert entered.wait(WAIT_S)
-    refused = site.server.statistics().refused + site.server.statistics().failed
-    with site.new_client("prpc", retries_max=0) as client, fails("RESOURCE_EXHAUSTED"):
+    with site.new_client("prpc", retries_max=0) as client, fails("RESOURCE_EXHAUSTED") as caught:
         client.call("Values.BareWorker", "other")
-    wait_until(lambda: site.server.statistics().refused + site.server.statistics().failed > refused)
+    assert caught.value.errno == Errno.LIMIT
     release.set()
     assert first.result() is True
     wait_until(lambda: not site.server.statistics().unfinished)
@@ -376,10 +389,13 @@ def test_only_the_owners_limit_counts(site, sites):
 def test_a_stream_is_served_at_the_owner_and_refused_elsewhere(way, route):
     if route == "direct":
         assert way.call() == "hi"
-    else:
-        way.fails(StatusCode.UNAVAILABLE, way.site.server.address)
+        return
+    client = way.site.new_client(way.protocol, retries_max=0)
+    with client, fails("UNAVAILABLE", way.site.server.address):
+        next(getattr(client.stub(MESSAGES), way.handler)(request("hi")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", WITH_STREAMS)
 def test_the_first_message_of_a_stream_has_its_key(site, route, protocol):
     site.behaviour = lambda requests, _: " ".join(each.request for each in requests)
@@ -457,4 +473,3 @@ def test_serializers_and_post_init_apply_once(site, protocol):
 def test_an_empty_key_is_a_key(site, protocol):
     site.behaviour = lambda text, _: f"<{text}>"
     assert Way(site, protocol, "Worker").call("") == "<>"
-    site.behaviour = echo

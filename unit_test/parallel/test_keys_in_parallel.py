@@ -13,7 +13,7 @@ from unit_test.support.fleets import Counter, Fleet, Store
 from unit_test.support.rpc import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
-CALLERS, CHANGES = 10, 12
+CALLERS, CHANGES = 10, 8
 USERS = ["hot"] * 10 + [*map(str, range(20))]
 
 

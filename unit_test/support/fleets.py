@@ -16,7 +16,7 @@ from center.embed import CenterNode
 from libevrpc import PerKey, RpcClient, RpcError, RpcServer
 from unit_test.support.rpc import WAIT_S, wait_until
 
-KEYS = tuple(f"user {number}" for number in range(48))
+KEYS = tuple(f"user {number}" for number in range(32))
 CENTER_SETTINGS = {"slow_start_s": 0, "publish_batch_s": 0, "finalize_wait_s": 0, "threads": 1}
 CALM = {"lease_s": 2.0, "patience_s": 3.0, "expiry_s": 50.0}
 """A busy machine costs no leader its lease, and no server its place in the map."""

@@ -75,8 +75,7 @@ def service_of(hint, key="given", **declared):
                 held.append(other)
                 return len(held)
 
-        count.__annotations__ = {"other": int, "given": hint, "return": int}
-
+    Holder.count.__annotations__ = {"other": int, "given": hint, "return": int}
     return libevrpc.service(key=key, **declared)(Holder)
 
 
@@ -382,6 +381,7 @@ def other_registry():
     return f"http://{dead_address()}/_tinyrpc_/registry"
 
 
+@pytest.mark.slow
 def test_another_registry_cannot_assign_keys(store, other_registry):
     with pytest.raises(ConfigError, match="only centers assign keys.*spill=True"):
         testing.serve(Counter(store), registry=other_registry).__enter__()

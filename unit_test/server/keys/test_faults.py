@@ -138,3 +138,13 @@ def test_a_server_that_does_not_declare_the_key_gets_no_slot_and_is_logged(fleet
     earlier, later = fleet.serve(Earlier()), fleet.serve(Counter(store))
     wait_until(lambda: f"{earlier.address} does not declare its key" in caplog.text)
     assert owners_among(fleet.client().proxy(Counter).where, later)
+
+
+def test_calls_that_wait_for_an_owner_are_limited(fleet, store, monkeypatch):
+    monkeypatch.setattr("libevrpc.server.keys.detours.WAITING_MAX", 2)
+    fleet.stop_center(1)
+    client = fleet.client(fleet.serve(Counter(store)).address, retries_max=0)
+    calls = []
+    wait_until(lambda: calls.append(client.future("Counter.add", "ada")) or calls[-2:][0].done())
+    with fails("RESOURCE_EXHAUSTED", "wait for their keys"):
+        calls[-2].result()

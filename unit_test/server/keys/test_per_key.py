@@ -177,6 +177,7 @@ def test_a_wait_ends_at_the_deadline_and_lets_those_behind_it_share(world, start
     assert tool.server.statistics().unfinished == 1
 
 
+@slow
 @virtual
 @pytest.mark.parametrize("waits_for", ["load", "holder"])
 def test_a_wait_ends_when_its_call_is_cancelled(world, start, method, waits_for):
@@ -190,6 +191,7 @@ def test_a_wait_ends_when_its_call_is_cancelled(world, start, method, waits_for)
     assert tool.log == ["load ada", "first"]
 
 
+@slow
 @virtual
 def test_a_load_outlives_the_call_that_has_begun_it(world, start, method):
     tool = start()
@@ -201,6 +203,7 @@ def test_a_load_outlives_the_call_that_has_begun_it(world, start, method):
     assert tool.log == ["load ada"]
 
 
+@slow
 @virtual
 def test_a_handler_that_fails_or_is_cancelled_releases_its_value(world, start, method):
     tool = start()
@@ -320,6 +323,7 @@ def test_a_hold_needs_a_running_call_with_a_key(start):
 # -- loads ----------------------------------------------------------------------------------
 
 
+@slow
 @virtual
 @pytest.mark.parametrize("awaits", [False, True])
 def test_a_failed_load_fails_all_its_calls_and_is_not_kept(world, start, method, awaits):
@@ -336,6 +340,7 @@ def test_a_failed_load_fails_all_its_calls_and_is_not_kept(world, start, method,
     assert tool.client.call(method, "ada") == 1
 
 
+@slow
 @live
 @pytest.mark.parametrize("awaits", [False, True])
 def test_no_exception_of_a_load_stops_the_server(start, method, awaits):
@@ -368,6 +373,7 @@ def test_the_fence_stays_within_a_process_and_grows_with_the_next(start):
 # -- evictions ------------------------------------------------------------------------------
 
 
+@slow
 @virtual
 @pytest.mark.parametrize("saves", [True, False])
 def test_the_least_recently_held_value_that_nobody_holds_is_evicted(world, start, method, saves):
@@ -388,6 +394,7 @@ def test_values_beyond_the_size_are_evicted_once_they_are_free(world, start):
     assert tool.log[3:] == ["save a", "save b"]
 
 
+@slow
 @virtual
 def test_a_key_that_is_being_saved_is_loaded_again_afterwards(world, start, method):
     tool = start(size_max=1)
@@ -398,6 +405,7 @@ def test_a_key_that_is_being_saved_is_loaded_again_afterwards(world, start, meth
     assert [each for each in tool.log if "bob" not in each][1:] == ["save ada", "saved", "load ada"]
 
 
+@slow
 @virtual
 def test_a_value_whose_save_fails_is_kept_and_saved_later(world, start, method, caplog):
     tool = start(size_max=1)
@@ -413,6 +421,7 @@ def test_a_value_whose_save_fails_is_kept_and_saved_later(world, start, method, 
     assert sorted(tool.log) == ["load eve", "save ada", "save bob"]
 
 
+@slow
 @virtual
 def test_one_key_that_cannot_be_saved_does_not_stop_the_evictions(world, start, monkeypatch):
     monkeypatch.setattr("libevrpc.server.keys.values.EXCESS_MIN", 4)
@@ -424,6 +433,7 @@ def test_one_key_that_cannot_be_saved_does_not_stop_the_evictions(world, start, 
     tool.steps.clear()
 
 
+@slow
 @virtual
 @pytest.mark.parametrize("step", [pause(20), raising(OSError())], ids=["hangs", "fails"])
 def test_values_that_cannot_be_saved_are_limited(world, start, monkeypatch, step):
@@ -467,6 +477,7 @@ def test_the_saves_come_before_the_stop_hooks():
     assert tool.log == ["load ada", "save ada", "closed"]
 
 
+@slow
 @virtual
 @pytest.mark.parametrize("fault", ["save fails", "save hangs", "load hangs", "is held"])
 def test_a_stop_abandons_a_key_that_it_cannot_save_and_saves_the_rest(world, start, caplog, fault):
@@ -499,6 +510,7 @@ def test_a_stop_saves_all_values_although_that_takes_longer_than_drain_s(world, 
     assert sorted(tool.log[len(users) :]) == sorted(tool.steps)
 
 
+@slow
 @live
 @pytest.mark.parametrize("remover", ["test", "Tool.run", "Tool.run_async"])
 def test_a_removed_service_saves_and_can_be_added_again(start, remover):

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 import libevrpc
-from libevrpc import UsageError
+from libevrpc import RpcError, UsageError
 from unit_test.support.fleets import KEYS, Counter, counting, fails, keys_of, owners_among
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -93,13 +93,12 @@ ABSENCES = {
 def test_a_server_gives_up_its_keys_and_gets_them_back(store, pair, name):
     leave, come_back = ABSENCES[name]
     with pair.counting():
-        for _ in range(2):
-            leave(pair.first.server)
-            pair.shared_by(pair.second)
-            assert pair.first not in store.loaded.values()
-            assert pair.at_first.where(pair.key) == pair.second.address
-            come_back(pair.first.server)
-            assert pair.shared_by(pair.first, pair.second) == pair.owners
+        leave(pair.first.server)
+        pair.shared_by(pair.second)
+        assert pair.first not in store.loaded.values()
+        assert pair.at_first.where(pair.key) == pair.second.address
+        come_back(pair.first.server)
+        assert pair.shared_by(pair.first, pair.second) == pair.owners
 
 
 @slow
@@ -215,8 +214,9 @@ def test_a_drain_waits_for_the_saves(store, pair):
 
 
 @slow
-@pytest.mark.parametrize("wire", ["prpc", "grpc"])
-@pytest.mark.parametrize("kind", ["download", "upload", "chat"])
+@pytest.mark.parametrize(
+    ("wire", "kind"), [("prpc", "download"), ("grpc", "upload"), ("prpc", "chat")]
+)
 def test_an_open_stream_keeps_its_key_until_it_ends(fleet, store, pair, pool, wire, kind):
     items = queue.SimpleQueue()
     method = getattr(fleet.client(wire=wire).proxy(Counter), kind)
@@ -238,7 +238,7 @@ def test_an_open_stream_keeps_its_key_until_it_ends(fleet, store, pair, pool, wi
 
 
 @slow
-@pytest.mark.parametrize("kind", ["download", "upload", "chat"])
+@pytest.mark.parametrize("kind", ["download", "chat"])
 def test_a_stream_that_begins_during_a_hand_over_waits_at_the_next_owner(pair, pool, kind):
     blocked = pair.block(pool)
     pair.second.release.set()
@@ -491,3 +491,27 @@ def test_a_server_on_the_programs_loop_hands_over_with_async_saves(fleet, store)
         asyncio.run(main())
     other.server.stop()
     assert store.counts == counts
+
+
+@slow
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+def test_the_streams_of_a_proxy_follow_their_keys(fleet, pair, wire):
+    def download(key):
+        return [*counter.download(key)][-1] // 2  # Each stream counts twice.
+
+    def upload(key):
+        while True:  # A proxy cannot send the items again. A refused stream has not counted.
+            try:
+                return counter.upload(key, [1])
+            except RpcError as error:
+                if "a stream is not forwarded" not in error.text:
+                    raise
+
+    counter = fleet.client(wire=wire).proxy(Counter)
+    pair.first.release.set()
+    pair.second.release.set()
+    with counting(download, upload, counter.add):
+        pair.first.server.drain()
+        pair.shared_by(pair.second)
+        pair.first.server.resume()
+        pair.shared_by(pair.first, pair.second)

@@ -9,9 +9,8 @@ import pytest
 
 import libevrpc
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio
-from unit_test.support.fleets import KEYS, fails
-
-pytestmark = pytest.mark.virtual
+from unit_test.support.fleets import KEYS, Counter, fails, keys_of, owners_among
+from unit_test.support.rpc import wait_until
 
 
 @libevrpc.service(key="user")
@@ -68,6 +67,7 @@ def start(world):
         world.advance(3)
 
 
+@pytest.mark.virtual
 def test_all_kinds_of_client_and_call_choose_the_same_server(start):
     async def awaited(key):
         async with aio.RpcClient(site.target) as client:
@@ -89,6 +89,7 @@ def test_all_kinds_of_client_and_call_choose_the_same_server(start):
 @pytest.mark.slow
 @pytest.mark.parametrize("edition", ["0.2", "0.4"])
 @pytest.mark.parametrize("idempotent", [False, True])
+@pytest.mark.virtual
 def test_errors_and_time_outs_move_no_key(world, start, edition, idempotent):
     site = start()
     client = site.client(edition=edition, hedge_after_s=0.1, timeout_s=1)
@@ -102,6 +103,7 @@ def test_errors_and_time_outs_move_no_key(world, start, edition, idempotent):
     assert (quota.where("ada", 0.5), set(site.ran)) == (owner, {owner})
 
 
+@pytest.mark.virtual
 def test_a_full_server_keeps_its_keys_unless_they_may_spill(world, start):
     site = start(concurrency_max="*=1")
     quota, cache = map(site.client().proxy, (Quota, Cache))
@@ -114,6 +116,7 @@ def test_a_full_server_keeps_its_keys_unless_they_may_spill(world, start):
     assert len(site.ran) == 3
 
 
+@pytest.mark.virtual
 def test_a_failed_connection_moves_a_key_to_one_substitute(start):
     site = start()
     quota = site.client().proxy(Quota)
@@ -123,6 +126,29 @@ def test_a_failed_connection_moves_a_key_to_one_substitute(start):
     assert [*quota.download("ada")] == [substitute]
 
 
+@pytest.mark.virtual
 def test_the_server_refuses_a_value_that_the_proxy_cannot_route(start):
     with fails("INVALID_ARGUMENT", "user: Expected `str`"):
         start().client().proxy(Quota).where(None)
+
+
+@pytest.mark.slow
+@pytest.mark.live
+def test_a_client_at_its_limit_for_the_owner_tries_no_other_server(fleet, store):
+    async def main():
+        async with aio.RpcClient(fleet.target) as client:
+            counter = client.proxy(Counter)
+            blocked = asyncio.create_task(counter.block(key))
+            await asyncio.to_thread(wait_until, lambda: first.entered)
+            with fails("RESOURCE_EXHAUSTED", first.address):
+                await counter.add(key)
+            with fails("RESOURCE_EXHAUSTED", first.address):
+                await anext(counter.download(key))
+            assert await counter.add(keys_of(second, owners)[0]) == 1
+            first.release.set()
+            assert (await blocked, await counter.add(key)) == (1, 2)
+
+    first, second = (fleet.serve(Counter(store), limit=1) for _ in range(2))
+    owners = owners_among(fleet.client().proxy(Counter).where, first, second)
+    key = keys_of(first, owners)[0]
+    asyncio.run(main())

@@ -74,6 +74,7 @@ def test_the_streams_of_a_slow_key_leave_a_worker_to_others(world, start):
     assert [list(each) for each in streams] == [[0]] * 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["expire", "cancel"])
 def test_calls_that_end_in_a_line_never_run_and_block_nobody(world, start, end):
     site = start(concurrency_max="*=4")
@@ -87,6 +88,7 @@ def test_calls_that_end_in_a_line_never_run_and_block_nobody(world, start, end):
     assert [each.result() for each in site.slow_with_line(8)[1]] == [*range(1, 9)]
 
 
+@pytest.mark.slow
 def test_a_line_is_limited_by_queue_max(start):
     site = start(queue_max=3)
     _, waiting = site.slow_with_line(10)
@@ -96,6 +98,7 @@ def test_a_line_is_limited_by_queue_max(start):
     assert [each.result() for each in waiting[:4]] == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_a_client_that_leaves_takes_its_calls_out_of_the_line(world, start):
     site = start()
     site.slow_with_line(8)
@@ -111,6 +114,7 @@ def test_a_stop_lets_a_line_finish(start):
     assert [each.result() for each in waiting] == [*range(1, 9)]
 
 
+@pytest.mark.slow
 def test_a_stop_after_drain_s_ends_a_line(world, start):
     site = start()
     _, waiting = site.slow_with_line(8)
@@ -120,6 +124,7 @@ def test_a_stop_after_drain_s_ends_a_line(world, start):
     assert site.work.ran == [0]
 
 
+@pytest.mark.slow
 def test_one_way_calls_wait_in_a_line_and_run_once(world, start):
     site = start()
     site.begin("slow", 0, 2)
