@@ -90,7 +90,9 @@ class KeyedTables:
         rows = map(previous.rows.__getitem__, old.members if old else ())
         before = {row.address: grant for row in rows if (grant := grants_in(row.tags).get(service))}
         self._stamp = next_stamp(self._stamp, self._unix_us())
-        table, is_settled = self._table(old, service)
+        table, is_settled = self._table(
+            old, service, _has_unseen_hold(before, self.claims[service])
+        )
         moves = _moves(old, table) if old is not None and before and old is not table else {}
         valid = {} if is_restored else before
         return table, next_grants(valid, self.claims[service], moves, self._stamp), is_settled
@@ -103,7 +105,7 @@ class KeyedTables:
             self._settled.pop(service, None)
         return unclaimed
 
-    def _table(self, old: Table | None, service: str) -> tuple[Table, bool]:
+    def _table(self, old: Table | None, service: str, pauses: bool) -> tuple[Table, bool]:
         """Return the next table, and whether it matches the final weights."""
         servers, claims = self._weights.servers_of(service), self.claims[service]
         members = tuple(sorted(servers))
@@ -115,7 +117,7 @@ class KeyedTables:
         ]
         weights = self._weights_of(up or drained) | dict.fromkeys(suspects, 0.0)
         # A suspect could not hand over its slots, and a new leader lacks the configured weights.
-        waits = bool(suspects) or not up or not self._unreported.isdisjoint(members)
+        waits = pauses or bool(suspects) or not up or not self._unreported.isdisjoint(members)
         starting = {each.entry.address for each in up if self._weights.is_starting(each)}
         is_steady = not (waits or starting) and self._settled.get(service) == (old, weights)
         if old is not None and old.members == members and is_steady:
@@ -149,6 +151,14 @@ class KeyedTables:
         shares = {each.entry.address: each.share for each in servers if each.share}
         whole = (sum(weights.values()) or 1.0) / max(1.0 - sum(shares.values()), REST_MIN)
         return weights | {address: share * whole for address, share in shares.items()}
+
+
+def _has_unseen_hold(grants: Mapping[str, Grant], claims: Mapping[str, Claim]) -> bool:
+    """Return whether a holder has yet to answer. A further hold would outdate that answer."""
+    return any(
+        grant.held and (claim := claims.get(address)) and claim.hold != grant.hold
+        for address, grant in grants.items()
+    )
 
 
 def _moves(old: Table, new: Table) -> Mapping[tuple[str, str], int]:

@@ -59,6 +59,15 @@ class Fleet:
             self.now_s += 1.0
             self.plan(weigh=True)
 
+    def hand_over(self, rounds=1):
+        """Let time pass in which each holder releases its slots."""
+        for _ in range(rounds):
+            for name, grant in self.grants().items():
+                if grant.held:
+                    claim = Claim(grant.session, hold=grant.hold).tag(KEYED)
+                    self.servers[name] = replace(self.servers[name], tags=(claim,))
+            self.wait(1)
+
     def elect(self):
         """Go on with a leader that knows the servers only from the map, and whose clock is late."""
         self.planner = WholePlanner(**self.options)
@@ -155,8 +164,20 @@ def test_a_server_gives_all_slots_away_in_one_map_and_holds_them_until_it_answer
     assert fleet.grants()["b"].fence == holder.hold > holder.fence
     fleet.report("a", replace(claim, hold=holder.hold, busy=1 << slots[0]), state=state)
     assert fleet.grants()["a"].held == 1 << slots[0]
-    fleet.report("a", Claim("a"))
+    fleet.report("a", Claim("a", hold=holder.hold, busy=1 << slots[0]))
     assert fleet.owners() == owners
+
+
+def test_further_moves_wait_for_the_answer_to_a_hold():
+    fleet = Fleet("ab")
+    fleet.report("b", Claim("b"), weight=2.0)
+    holder = fleet.grants()["a"]
+    fleet.report("b", Claim("b"), weight=3.0)
+    fleet.wait(2)
+    assert fleet.shares()["b"] == 0.67
+    assert fleet.grants()["a"] == holder
+    fleet.report("a", Claim("a", hold=holder.hold))
+    assert fleet.shares()["b"] == 0.75
 
 
 @pytest.mark.parametrize("slow_start_s", [0.0, 10.0])
@@ -169,7 +190,7 @@ def test_a_server_that_returns_gets_exactly_its_slots_back(service, slow_start_s
     assert not any(grant.held for grant in fleet.grants().values())
     fleet.wait(2)
     fleet.report("b", Claim("again"))
-    fleet.wait(25)
+    fleet.hand_over(25)
     assert fleet.owners(service) == owners
 
 
@@ -178,9 +199,9 @@ def test_a_new_server_gets_its_slots_during_its_slow_start():
     fleet.wait(6)
     fleet.report("b", Claim("b"))
     assert fleet.shares()["b"] == 0.09
-    fleet.wait(5)
+    fleet.hand_over(5)
     assert 0.3 < fleet.shares()["b"] < 0.4
-    fleet.wait(6)
+    fleet.hand_over(6)
     assert fleet.shares()["b"] == 0.5
 
 
@@ -244,6 +265,7 @@ def test_weights_and_shares_decide_the_number_of_slots():
     fleet = Fleet("ab")
     fleet.report("b", Claim("b"), weight=3.0)
     assert fleet.shares() == {"a": 0.25, "b": 0.75}
+    fleet.hand_over()
     fleet.report("canary", Claim("c"), tags=(f"{SHARE}20",))
     assert fleet.shares() == {"a": 0.2, "b": 0.6, "canary": 0.2}
     fleet.remove("a")
