@@ -213,7 +213,7 @@ class _FaultInjector:
                 edition = self._parts.server.settings.edition
                 policy.chain = ServerChain([*policy.chain.interceptors, delay], edition)
                 for entry in self._parts.services.entries():
-                    entry.around = policy.chain.compose(entry)
+                    entry.surround(policy.chain.compose(entry))
                     policy.update_shortcut(entry)
 
     def _refusal(self, entry: MethodEntry, close: Callable[[str], None]) -> RpcError | None:

@@ -315,14 +315,12 @@ class ServerEngine(Engine):
     Attributes:
         carrier: the engine that reads and writes for this one, if that is another.
         partial_is_header: the engine is `partial` only within headers, and times bodies itself.
-        encodes_values: `encode` writes a result itself, and not by `Callee.encode`.
     """
 
     __slots__ = ()
 
     carrier: Any = None
     partial_is_header: ClassVar[bool] = False
-    encodes_values: ClassVar[bool] = False
 
     @property
     def held_bytes(self) -> int:
@@ -371,7 +369,7 @@ class ServerEngine(Engine):
         return entry.encode(result, request.head.content_type)
 
     def reply_type(self, entry: Callee, request: Request) -> int:
-        """Return the content type that `encode` asks for; 0: the one that `decode` has given."""
+        """Return the content type in which `encode` needs a result; 0: that of the arguments."""
         return 0
 
     @abstractmethod

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from libevrpc.encoding.hints import is_record
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, ProtocolError, RpcError
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import (
@@ -81,7 +82,6 @@ class TinyServer(ServerEngine):
 
     __slots__ = ("_codec", "_context", "_ended", "_goaway_sent", "_timeout_ms", "_token")
 
-    encodes_values = True
     features = FEATURES
 
     def __init__(self, dialect: Dialect, context: AdapterContext, token: bytes) -> None:
@@ -196,6 +196,10 @@ class TinyServer(ServerEngine):
             text = f"result of {request.state.name}: {exc}"
             raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
         return Response(len(body), body)
+
+    def reply_type(self, entry: Callee, request: Request) -> int:
+        """See `ServerEngine`. `ObjectShape.checked` gives the values of msgpack."""
+        return ContentType.MSGPACK
 
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`. An error is its text, with an empty body."""

@@ -14,6 +14,7 @@ from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.prpc.extensions import Forwarded
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.keys.forwarding import Forwarder
+from libevrpc.server.keys.gate import refuse
 from libevrpc.server.keys.values import Slots
 
 WAITING_MAX = 65_536
@@ -112,12 +113,12 @@ class Detours:
                 if error is None:
                     self._waiting[detour] = None
         if error is not None:
-            call.owner.finish(call, error)
+            refuse(call, error)
         elif target is None or not may_go:
             self._thread.run(self._work, waiting_max=1)
         elif call.stream is not None:
             text = f"a stream is not forwarded, and its key belongs to {target[0]}"
-            call.owner.finish(call, RpcError(StatusCode.UNAVAILABLE, text, errno=Errno.LIMIT))
+            refuse(call, RpcError(StatusCode.UNAVAILABLE, text, errno=Errno.LIMIT))
         else:
             assert self.forwarder is not None
             self.forwarder.forward(call, *target, partial(self._on_returned, detour, target))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any
 
@@ -21,6 +21,7 @@ from libevrpc.config.credentials import ShownToken
 from libevrpc.config.derived import tls_mode
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.encoding.compress import CompressType, compress, decompress
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import Lock
 from libevrpc.net.addresses import parse_endpoint
@@ -203,6 +204,8 @@ class Forwarder:
         controller = None
         result: Any = reply.payload
         callee: Any = relay
+        if relay.shape is not None and call.entry.decode_result is not None:
+            relay.shape = replace(relay.shape, checked=partial(_checked, call.entry.decode_result))
         try:
             if has_extras:
                 controller = call.new_controller()
@@ -210,9 +213,6 @@ class Forwarder:
                 controller.response_attachment = reply.attachment
                 controller.compress_type = reply.compress_type
                 result = decompress(reply.compress_type, result, self._limits.inflated_bytes_max)
-            if call.request.engine.encodes_values and call.entry.decode_result is not None:
-                result = call.entry.decode_result(result, relay.content_type)
-                callee = call.entry
         except Exception as exc:  # noqa: BLE001 - it is logged
             call.owner.finish(call, call.error_of(exc, None, in_reply=True))
         else:
@@ -246,6 +246,15 @@ class Forwarder:
 @lru_cache(maxsize=1024)
 def _encoder_of(service: str, method: str, content_type: int) -> PrpcEncoder:
     return PrpcEncoder(FORWARDED_PREFIX + service, method, content_type)
+
+
+def _checked(
+    decode: Callable[[bytes, int], Any], body: bytes, as_objects: bool, for_json: bool
+) -> Any:
+    """Do `ObjectShape.checked` for a result that the owner has validated and written already."""
+    from libevrpc.encoding.objects import decode_value  # A protobuf service does not need it.
+
+    return (decode if as_objects else decode_value)(body, ContentType.MSGPACK)
 
 
 def _is_returned(reply: Reply) -> bool:

@@ -10,7 +10,7 @@ from zlib import crc32
 
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.call.keys import DeclaredKey, bytes_of
-from libevrpc.errors import Errno, RpcError
+from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError
 from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall, SetAside
 from libevrpc.server.calls.endings import Refusal
@@ -59,11 +59,11 @@ class Gate:
         self.workers: dict[object, int] = {}
         self.lines: dict[object, OrderedDict[ServerCall, int]] = {}
 
-    def surround(self, entry: MethodEntry) -> None:
-        """Put the gate in front of a method's interceptors and handler."""
+    def in_front_of(self, entry: MethodEntry, composed: _Around | None) -> _Around:
+        """Return what runs the gate, and then a method's interceptors and handler."""
         is_typed = entry.shape is not None
         find = self._key.typed_finder() if is_typed else self._key.finder()
-        inner: _Around = entry.around or ServerCall.invoke
+        inner: _Around = composed or ServerCall.invoke
         streams_requests = entry.streams.requests
         is_stream = any(entry.streams)
         enter, leave = self.enter, self.leave
@@ -103,8 +103,7 @@ class Gate:
             finally:
                 leave(call, None)
 
-        entry.around = around_async if entry.is_async else around
-        entry.has_owners = not self._key.spill
+        return around_async if entry.is_async else around
 
     def _error_of(self, exc: Exception) -> RpcError:
         text = f"the request lacks a valid key {self._key.path}: {exc}"
@@ -139,7 +138,7 @@ class Gate:
         """Give a call its place in its method's limiter, which applies only at the owner."""
         if (limiter := call.entry.limiter) is not None:
             if error := self._policy.acquire(limiter, call.entry, call.request):
-                raise SetAside(partial(call.owner.finish, call, _refusal(error.text)))
+                raise SetAside(partial(refuse, call, Refusal.from_errno(Errno.LIMIT, error.text)))
             call.on_release = partial(self._policy.release, limiter)
             call.update_shortcut()
 
@@ -182,7 +181,7 @@ class Gate:
                 line.move_to_end(call, last=not has_waited)
         if not has_room:
             text = f"{len(line)} calls of {self.slots.name} wait for this key already"
-            call.owner.finish(call, _refusal(text))
+            refuse(call, Refusal.from_errno(Errno.LIMIT, text))
         elif not call.add_end_hook(partial(self._on_end, call, name)):
             self._on_end(call, name)
 
@@ -218,8 +217,11 @@ def end_visit(call: ServerCall) -> None:
         slots.visits[slot] -= 1
 
 
-def _refusal(text: str) -> RpcError:
-    return Refusal.from_errno(Errno.LIMIT, text)
+def refuse(call: ServerCall, error: RpcError) -> None:
+    """End a call that has not run. Its client may repeat it, unless it has sent messages."""
+    if call.entry.streams.requests:  # The gate has accepted the stream, to read its key.
+        error.errno = STATUS_ERRNO_BASE + error.code
+    call.owner.finish(call, error)
 
 
 def _decoded(call: ServerCall, message: bytes | None) -> object:

@@ -95,7 +95,9 @@ class Keys:
             self._start(served, self._address)
         for entry in entries:
             if entry.batcher is None:
-                service.gate.surround(entry)
+                entry.gate = service.gate.in_front_of
+                entry.has_owners = not key.spill
+                entry.surround(entry.around)
         self._served = {**self._served, name: served}
 
     def _forget_removed(self, name: str) -> None:

@@ -54,7 +54,8 @@ class MethodEntry:
         declared_kinds: the classes of those exceptions.
         is_async, streams: the kind of its handler.
         batcher: the `Batcher` of a handler that is batched.
-        has_owners: its service declares a key that may not spill; see `keys/gate.py`.
+        gate: `Gate.in_front_of`, if its service declares a key; see `keys/gate.py`.
+        has_owners: that key may not spill.
         check_forwarder: takes a forwarded request's head and the names in its peer's certificate,
             and returns why it is refused. None: the method takes no forwarded calls.
         decode_result: of a typed method: reads a result in a content type.
@@ -94,6 +95,7 @@ class MethodEntry:
         "doc",
         "encode",
         "fast",
+        "gate",
         "handler",
         "has_owners",
         "inline",
@@ -145,6 +147,7 @@ class MethodEntry:
         self.declared_kinds: tuple[type, ...] = ()
         self.batcher = batcher
         self.doc = doc
+        self.gate: Callable[[MethodEntry, Any], Callable[[Any, Any], Any]] | None = None
         self.has_owners = False
         self.check_forwarder: Callable[[Any, tuple[str, ...]], RpcError | None] | None = None
         self.decode_result: Callable[[bytes, int], Any] | None = None
@@ -168,6 +171,10 @@ class MethodEntry:
     def suspends(self) -> bool:
         """True if its calls run as coroutines: on the asyncio loop, or by their batcher."""
         return self.is_async or self.batcher is not None
+
+    def surround(self, inner: Callable[[Any, Any], Any] | None) -> None:
+        """Set `around` to what a chain has composed, behind the `gate` if there is one."""
+        self.around = inner if self.gate is None else self.gate(self, inner)
 
     def measured(self, seconds: float) -> None:
         """Add the duration of a run on a worker to the running mean."""
