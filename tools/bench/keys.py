@@ -240,7 +240,7 @@ def main() -> None:
         serve(arguments.serve[0], int(arguments.serve[1]))
         return
     if not (arguments.without_redis or shutil.which("redis-server")):
-        parser.error("install redis-server, or pass --without-redis")
+        parser.error("redis-server is missing: run `sudo make services`, or pass --without-redis")
     if not arguments.apart:
         os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
     with ExitStack() as stack:

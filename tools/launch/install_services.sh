@@ -27,6 +27,7 @@ packages=(
   fonts-dejavu-core
   nginx                 # proxies in front of gRPC: unit_test/interop/test_proxies.py
   haproxy
+  redis-server          # the rival of state by key: tools/bench/keys.py
   prometheus            # scrapes a cluster: unit_test/center/test_services.py
 )
 command -v npm >/dev/null || packages+=(npm)  # with Node, for its gRPC client: tools/launch/xds

@@ -49,3 +49,14 @@ def test_the_ladder_compares_rungs_with_their_rivals() -> None:
     rivals = {"grpcio", "grpcio-production", "grpcio-aio-500", "fastapi-pydantic"}
     assert set(rungs) == {*chosen, "bare", *rivals}
     assert all(each[side]["cost"] > 0 for each in rungs.values() for side in ("server", "client"))
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_state_by_key_is_measured() -> None:
+    command = [sys.executable, str(TOOLS / "bench" / "keys.py"), "--without-redis", "--apart"]
+    command += ["--rounds", "1", "--calls", "50", "--moves", "2"]
+    run = subprocess.run(command, capture_output=True, timeout=PATIENT_S)
+    assert run.returncode == 0, run.stderr
+    figures = json.loads(run.stdout)
+    assert min(figures[e] for e in ("by_key_to_unkeyed", "forwarded_to_direct", "move_max_ms")) > 0
