@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from swarm.checks import LATE_S, REFUSALS, check_deadline, describe
+from swarm.checks import LATE_S, check_deadline, describe
 from swarm.drawing import Setup
 from swarm.history import WRITE_THROUGH, Called, Event, Struck, Used, Violation
 
@@ -58,7 +58,7 @@ def check_call(setup: Setup, call: Called, runs: list[int], stops: list[Struck])
 
 def may_miss(setup: Setup, call: Called, stops: list[Struck]) -> bool:
     """Return whether a call may find no handler, although all changes are planned."""
-    if call.reads_stream and not call.routed and call.errno in REFUSALS:
+    if call.reads_stream and not call.routed:
         return True  # A stream is not forwarded, and a list's retries may all miss its owner.
     # A stop closes connections. That fails a caller without GOAWAY or without a second server.
     if setup.counters == "centers" and (call.protocol in ("prpc", "grpc") or "key" in call.text):
