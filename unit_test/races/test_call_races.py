@@ -237,11 +237,14 @@ def test_a_message_wakes_a_coroutine_that_begins_to_wait(race, connect, asyncio_
 
 @service(key="user")
 class Keyed:
+    """Notes for each run whether its call still counts as work."""
+
     def __init__(self):
         self.ran = []
 
-    def run(self, user: str) -> None:
-        self.ran.append(user)
+    def run(self, user: str, controller) -> None:
+        call = call_of(controller)
+        self.ran.append(call in call.owner.host.unfinished)
 
 
 def test_a_call_that_ends_as_it_is_restarted_is_released_and_runs_at_most_once(
@@ -262,11 +265,8 @@ def test_a_call_that_ends_as_it_is_restarted_is_released_and_runs_at_most_once(
         race.settle()
         served.fences, call = fences, waiting.pop()
         error = RpcError(StatusCode.ABORTED, "as asked")
-        race.run(partial(call.owner.restart, call), partial(call.owner.finish, call, error))
-        assert (outcome_of(future), len(keyed.ran)) in {
-            (None, 1),
-            (StatusCode.ABORTED, 0),
-            (StatusCode.ABORTED, 1),
-        }
+        race.run(partial(call.owner.host.restart, call), partial(call.owner.finish, call, error))
+        assert outcome_of(future) in (None, StatusCode.ABORTED)
+        assert keyed.ran == [True] or (future.exception() and not keyed.ran)
         assert (pair.server.statistics().unfinished, sum(served.visits)) == (0, 0)
     assert pair.client.call("Keyed.run", "ada") is None
