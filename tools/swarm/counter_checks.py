@@ -39,6 +39,8 @@ def check_call(setup: Setup, call: Called, runs: list[int], stops: list[Struck])
     """Yield the violations of one call; `runs` are the counts that its handlers have made."""
     if len(runs) > 1:
         yield "ran twice"
+    if call.protocol == "mprpc" and "cut" in setup.faults and call.routed and not call.answer:
+        return  # The relay turns a reset, which is mprpc's only error, into an empty reply.
     if call.status == "OK" and call.style != "oneway" and call.answer not in runs:
         yield "answer without a run"
     if call.status == "OK" and (runs or call.style != "oneway"):
