@@ -142,14 +142,12 @@ class PlanRequest:
         now_s: the node's clock.
         weigh: do the next step of a round, which adjusts weights to the reports.
         unreported: those of the changed servers whose `weight` is that of the adopted map.
-        is_restored: clients or servers have held newer maps than the adopted one.
     """
 
     changes: Mapping[str, ServerEntry | None]
     now_s: float
     weigh: bool = False
     unreported: Collection[str] = ()
-    is_restored: bool = False
 
 
 class Planner(Protocol):

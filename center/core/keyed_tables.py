@@ -77,13 +77,8 @@ class KeyedTables:
             self._unreported.update(plain.keys() & request.unreported)
         return replace(request, changes={**request.changes, **plain}) if plain else request
 
-    def plan(
-        self, previous: MapState, service: str, is_restored: bool
-    ) -> tuple[Table, dict[str, Grant], bool]:
-        """Return the next table of a service, its grants, and whether they stay as they are.
-
-        After a restore from old disks, the map may lack holds. So all servers count as removed.
-        """
+    def plan(self, previous: MapState, service: str) -> tuple[Table, dict[str, Grant], bool]:
+        """Return the next table of a service, its grants, and whether they stay as they are."""
         old = previous.tables.get(service)
         if old is not None and len(old.owners) > _OWNERS.size:  # from before the key was declared
             old = None
@@ -94,8 +89,7 @@ class KeyedTables:
             old, service, _has_unseen_hold(before, self.claims[service])
         )
         moves = _moves(old, table) if old is not None and before and old is not table else {}
-        valid = {} if is_restored else before
-        return table, next_grants(valid, self.claims[service], moves, self._stamp), is_settled
+        return table, next_grants(before, self.claims[service], moves, self._stamp), is_settled
 
     def forget_unclaimed(self) -> set[str]:
         """Drop what is kept for the services that have lost their last claim, and return them."""

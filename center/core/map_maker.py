@@ -69,8 +69,7 @@ class MapMaker:
         retries = bool(changes) or not self._planner.in_round
         if retries:
             changes = self._unpublished = self._unpublished | changes
-        is_restored = job.head.version > previous.version + 1  # see `Publication.next_version`
-        request = PlanRequest(changes, job.now_s, job.weigh, job.changes.unreported(), is_restored)
+        request = PlanRequest(changes, job.now_s, job.weigh, job.changes.unreported())
         try:
             record = self._next(job, previous, request)
         except UsageError as exc:

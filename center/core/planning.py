@@ -85,7 +85,7 @@ class SlotPlanner:
         if request.weigh:
             self._step()
         self._weights.approximate_shares()
-        patch = self._patch(previous, request)
+        patch = self._patch(previous, request.weigh)
         if patch.is_empty:
             self._patched = None
         return patch
@@ -101,7 +101,7 @@ class SlotPlanner:
                 return
         self._round = None
 
-    def _patch(self, previous: MapState, request: PlanRequest) -> MapPatch:
+    def _patch(self, previous: MapState, weighs: bool) -> MapPatch:
         """Compare the touched servers with their rows, and plan the tables that follow from it."""
         rows: dict[str, ServerEntry] = {}
         removed = []
@@ -129,7 +129,7 @@ class SlotPlanner:
         reweighted = self._weights.take_reweighted()
         self._tables.unsettled |= reweighted
         due = regrouped.union(service for service in touched if service not in previous.tables)
-        if request.weigh:
+        if weighs:
             due |= (self._in_turn | reweighted) - self._had_turn
             self._had_turn.update(*(table.services for table in previous.tables_of(due)))
             self._in_turn.clear()
@@ -139,15 +139,15 @@ class SlotPlanner:
         tables, edits = self._tables.plan(previous, touched, self._due)
         self._tables.unsettled |= self._keyed.forget_unclaimed()
         for service in sorted(self._due.intersection(self._keyed.claims)):
-            tables += self._plan_keyed(previous, service, rows, request.is_restored)
+            tables += self._plan_keyed(previous, service, rows)
         head = replace(previous.head, servers=tuple(rows.values()))
         return MapPatch(head, tuple(removed), tuple(tables), tuple(edits))
 
     def _plan_keyed(
-        self, previous: MapState, service: str, rows: dict[str, ServerEntry], is_restored: bool
+        self, previous: MapState, service: str, rows: dict[str, ServerEntry]
     ) -> list[Table]:
         """Add the changed grants of a service to `rows`; return its table if that has changed."""
-        table, grants, is_settled = self._keyed.plan(previous, service, is_restored)
+        table, grants, is_settled = self._keyed.plan(previous, service)
         if is_settled:
             self._tables.unsettled.discard(service)
         else:

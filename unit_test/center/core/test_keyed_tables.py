@@ -295,15 +295,14 @@ def test_drained_servers_keep_the_slots_that_no_other_can_take():
     assert not fleet.grants()["b"].wanted
 
 
-@pytest.mark.parametrize(("version", "is_restored"), [(2, False), (9, True)])
-def test_all_servers_count_as_removed_after_a_restore_from_old_disks(version, is_restored):
+def test_a_leap_of_the_version_which_any_client_can_cause_changes_no_grant():
     report = Report("127.7.7.7:9", (KEYED,), 0.0, tags=(Claim("s").tag(KEYED),))
     changes = MemberChanges({report.address: Member(report, 0.0, 0.0)}, 0.0)
     record, stamps = None, []
-    for head in (ClusterMap("c", 1, 1), ClusterMap("c", 2, version)):
+    for head in (ClusterMap("c", 1, 1), ClusterMap("c", 2, 100)):
         record = MapJob(MapMaker(SlotPlanner()), record, head, changes, 0.0, False, False).run().map
         stamps.append(grants_in(record.state().rows[report.address].tags)[KEYED].joined)
-    assert (stamps[1] > stamps[0]) is is_restored
+    assert stamps[1] == stamps[0]
 
 
 def test_only_a_departed_server_that_had_slots_is_a_lender():

@@ -54,7 +54,7 @@ def test_the_seeds_have_every_spell_and_lost_and_old_disks() -> None:
 
 
 @pytest.mark.slow
-def test_servers_notice_a_restore_that_the_centers_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_servers_notice_a_restore_of_the_centers(monkeypatch: pytest.MonkeyPatch) -> None:
     faults = ServerSpell(3.2, 1, 1.0, Spell.NOT_READY), Restore(4.0, 3.0, 0.4)
     scenario = Scenario(4, centers=1, servers=2, safety_s=4.5, faults=faults, keyed=True)
     assert play(scenario).violation is None
