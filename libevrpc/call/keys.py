@@ -78,7 +78,8 @@ class DeclaredKey:
         """Raise UsageError unless each call of a typed method with these parameters has a key."""
         parameter, *fields = self.path.split(".")
         if parameter not in hints:
-            raise self._error(f"it has no parameter {parameter}{nearest(parameter, hints)}")
+            advice = nearest(parameter, hints) if hints else "; move it to a service without a key"
+            raise self._error(f"it has no parameter {parameter}{advice}")
         if parameter not in required:
             raise self._error(f"remove the default of {parameter}, since every call needs a key")
         self._check_hint(hints[parameter], fields)

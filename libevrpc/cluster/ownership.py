@@ -6,16 +6,16 @@ each slot. `next_grants` is the leader's part of these rules, and `Owner` is the
 
 1. The map that moves a slot also names its former owner as its *holder*. A slot that moves again
    keeps its first holder.
-2. The holder starts no further call for the slot, lets its calls end, and saves. Its claim names
-   the hold that it has seen and the slots that are still busy. A claim describes a state, so it
-   may be lost or repeated.
+2. The holder serves the slot until its turn has come. Then it starts no further call, lets the
+   others end, and saves. Its claim names the hold that it has seen and the slots that are still
+   busy. A claim describes a state, so it may be lost or repeated.
 3. The leader clears the holds that a claim covers, and all holds of a server that it has removed.
-4. A server serves a slot if a committed map names it as the owner, names no holder, and has a
-   grant for its own session.
+4. A server begins to serve a slot if a committed map names it as the owner, names no holder, and
+   has a grant for its own session.
 5. A grant has a *joining stamp*. A server whose stamp changes was removed in between, even if it
    has not seen that map. It drops its state unsaved, and begins a new session.
 
-Holds are in the map, so they survive elections. Nobody serves a slot until its holder has
+Holds are in the map, so they survive elections. Nobody else serves a slot until its holder has
 answered, so a server may skip any map.
 """
 
@@ -175,7 +175,8 @@ class Change(NamedTuple):
 
     Attributes:
         dropped: it was removed, and forgets all keys of the service without saving them.
-        closed: it saves the keys of these slots after their calls, and passes them to `release`.
+        closed: it sets the fences of these slots to 0, all at once or in turn. After their calls it
+            saves their keys, and passes them to `release`.
     """
 
     dropped: bool = False
@@ -191,7 +192,7 @@ class Owner:
 
     Attributes:
         fences: the fence of each slot that the server serves, and 0 for all others.
-        closing: the slots that it serves no longer, and has not released yet.
+        closing: the slots that it has to give up, and has not released yet.
         grant: its own in the newest map, if that has one.
         is_ignored: the map has its claim, which only the leader of an earlier version leaves there.
         undeclared: the servers that offer the service without declaring its key.
@@ -243,6 +244,8 @@ class Owner:
 
     def release(self, slots: int) -> Change:
         """Note that no call runs for these closed slots, and that their keys are saved."""
+        for slot in slots_in(self.closing & slots):
+            self.fences[slot] = 0
         self.closing &= ~slots
         return self._update()
 
@@ -277,7 +280,8 @@ class Owner:
     def _follows(self, old: Grant, new: Grant, was_owned: int) -> bool:
         """Return whether the server was not removed, and its slots have moved by the rules.
 
-        They have not if the centers were restored from disks too recent for them to notice it.
+        They have not if the centers were restored from old disks. The leader cannot tell that from
+        an invented stamp of a client, so only the servers judge it.
         """
         taken = (self._served | self.closing) & ~(self._owned & ~self._held | new.held)
         fence_min = old.fence + bool(self._owned & ~was_owned)
@@ -290,8 +294,6 @@ class Owner:
         granted = self._owned & ~self._held if may_serve else 0
         closed = self._served & ~granted
         opened = granted & ~self._served & ~self.closing
-        for slot in slots_in(closed):
-            self.fences[slot] = 0
         if grant is not None:
             for slot in slots_in(opened):
                 self.fences[slot] = grant.fence
@@ -314,13 +316,21 @@ class Owner:
             return None
         return owner, grant.fence
 
+    def other_holder(self, slot: int) -> str:
+        """Return the other server that holds a slot, and perhaps still serves it; empty: none."""
+        holder = self._holder_of(slot)
+        return "" if holder == self._address else holder
+
+    def _holder_of(self, slot: int) -> str:
+        holders = (address for address, each in self._grants.items() if each.held >> slot & 1)
+        return next(holders) if self._held >> slot & 1 else ""
+
     def why_unserved(self, slot: int) -> str:
         """Return why a call has to wait for a slot."""
-        for address, grant in self._grants.items():
-            if grant.held >> slot & 1:
-                return f"{address} has not handed it over yet"
+        if holder := self._holder_of(slot):
+            return f"{holder} has not handed it over yet"
         if not self._wanted:
             return "this server is stopping or not ready, and knows no other owner"
         if self.grant is None:
-            return "the centers have not assigned keys to this server"
+            return "this server cannot reach the centers, or they have not assigned keys to it yet"
         return "this server lacks the newest map of the centers"

@@ -107,9 +107,12 @@ def chain_of_context(context: ssl.SSLContext) -> Chain:
 
 
 def handshake_in_memory(
-    trusting: ssl.SSLContext, context: ssl.SSLContext, host: str | None = None
+    trusting: ssl.SSLContext, context: ssl.SSLContext, host: str | None = None, mutual: bool = False
 ) -> ssl.SSLObject | None:
-    """Return a client's end after a handshake with a server's `context`; None if that fails."""
+    """Return a client's end after a handshake with a server's `context`; None if that fails.
+
+    If it is `mutual`, the server has to accept the client's certificate too.
+    """
     to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
     with contextlib.suppress(OSError, ValueError):  # as when TLS 1.2 needs a client's certificate
         client = trusting.wrap_bio(to_client, to_server, server_hostname=host)
@@ -120,6 +123,8 @@ def handshake_in_memory(
                 if side is client:
                     break
         client.do_handshake()
+        if mutual:
+            server.do_handshake()
         return client
     return None
 

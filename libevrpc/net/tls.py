@@ -487,6 +487,13 @@ def own_names(settings: ServerSettings, host: str) -> tuple[tuple[str, ...], str
     return names, next((name for name in names if ":" not in name and "*" not in name), "")
 
 
+def accepts_itself(settings: ServerSettings, name: str) -> bool:
+    """Return whether a server could dial a replica that has the same files, and this name."""
+    client = _load(settings, ssl.PROTOCOL_TLS_CLIENT)
+    server = _load(settings, ssl.PROTOCOL_TLS_SERVER)
+    return handshake_in_memory(client, server, name, mutual=True) is not None
+
+
 def client_context(settings: ClientSettings) -> ssl.SSLContext:
     """Return a client's context for the files that the settings name, as they are now.
 

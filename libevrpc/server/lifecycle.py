@@ -203,12 +203,8 @@ class Lifecycle:
 
     def prepare_registration(self, sockets: Sockets, advertise: str) -> None:
         """Make the registration of the first address; close the sockets if that fails."""
-        try:
+        with _unbinding_on_error(sockets):
             self._membership.prepare(sockets, advertise, self._read_totals, self._new_digests)
-        except BaseException:
-            for sock, endpoint in sockets:
-                unbind(sock, endpoint)
-            raise
 
     def _read_totals(self) -> Totals:
         runner = self._threads.runner
@@ -230,7 +226,8 @@ class Lifecycle:
     def serve(self, sockets: Sockets, common: SharedPort | None = None) -> None:
         """Start the threads of this process, and register."""
         if self._services.keys is not None:
-            self._services.keys.start(self._membership.address)
+            with _unbinding_on_error(sockets):
+                self._services.keys.start(self._membership.address)
         self.mark_serving(self._shut_down)
         self._threads.start(sockets, common, self._services.methods, self._adapters)
         self._membership.join(self._threads.wait_for)
@@ -312,6 +309,10 @@ class Lifecycle:
             self._close_probes()
             self.stopped.set()
 
+    def is_saving(self) -> bool:
+        """Return whether keys are being handed over. Thread-safe."""
+        return (keys := self._services.keys) is not None and keys.count_unfinished(False) > 0
+
     def _shut_down(self, drain_s: float) -> None:
         if (keys := self._services.keys) is None:
             self._membership.leave()
@@ -378,3 +379,13 @@ class Lifecycle:
         self.hurry = InterruptibleEvent()
         self.stopped = InterruptibleEvent()
         self.stopped.set()
+
+
+@contextlib.contextmanager
+def _unbinding_on_error(sockets: Sockets) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        for sock, endpoint in sockets:
+            unbind(sock, endpoint)
+        raise

@@ -1,7 +1,7 @@
 """Measure a rate limiter by key: beside one with Redis, without a key, forwarded, and in a move.
 
-Needs the extra `bench` and the program `redis-server`. A center and two servers are child processes,
-and this process is the client. CPU time is that of all of them, and of Redis.
+Needs the extra `bench` and the program `redis-server`. Centers and two servers are child processes,
+and this process is the client. CPU time is that of the client, the servers and Redis.
 """
 
 from __future__ import annotations

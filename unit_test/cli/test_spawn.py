@@ -23,6 +23,7 @@ from launch.process import HOST, free_ports, wait_until
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer
 from libevrpc.cli.main import main
 from unit_test.cli.test_serve import ANY_PORT, call, start  # noqa: F401 - `start` is a fixture
+from unit_test.support.fleets import Fleet
 from unit_test.support.pages import get
 from unit_test.support.rpc import WAIT_S
 
@@ -38,6 +39,20 @@ threading.Thread(target=over.wait, name="feeder").start()
 """
 HEADERS = {"Content-Type": "application/json", "Accept": "*/*"}
 RESTARTS = "libevrpc.process_index()"
+SLOW_SAVES = """
+@libevrpc.service(key="key")
+class Counts:
+    def __init__(self):
+        self._values = libevrpc.PerKey(lambda key, fence: [], self._save)
+
+    def _save(self, key, value):
+        threading.Event().wait(0.5)
+        Path(f"saved {key}").touch()
+
+    def touch(self, key: int) -> None:
+        with self._values.hold(key):
+            pass
+"""
 SAFE = """
 import numpy.random, opentelemetry.sdk.trace.export as export
 numpy.ones((300, 300)) @ numpy.ones((300, 300))
@@ -492,3 +507,18 @@ slow_start.monotonic_s = lambda now_s=slow_start.monotonic_s: now_s() + 10
     wait_until(lambda: "after 10 s: the hook Model.live" in program.log)
     (serve.folder / "wait").unlink()
     program.listening()
+
+
+@pytest.mark.slow
+def test_a_child_that_still_saves_its_keys_is_not_cut_short(serve, tmp_path):
+    with (tmp_path / "model.py").open("a") as module:
+        module.write(SLOW_SAVES)
+    setup = "import libevrpc.server.processes.launch as l; l._EXIT_S = 2; l._STOP_HOOKS_S = 0"
+    with Fleet(tmp_path) as fleet:
+        flags = "--drain-s", "0", "--registry", fleet.target
+        program = serve(*flags, setup=setup, target="model:Counts").listening()
+        client = fleet.client()
+        for key in range(300):
+            client.call("Counts.touch", key)
+        assert program.ends(signal.SIGTERM) == 0
+    assert len(list(tmp_path.glob("saved *"))) == 300, program.log

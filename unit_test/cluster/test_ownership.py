@@ -167,6 +167,7 @@ def test_a_new_owner_waits_for_the_holder_and_keeps_its_other_fences(owner):
     owner.take(part("aaab", a=replace(A, fence=20), b=replace(B, hold=20, held=0b100)))
     assert owner.fences[:3] == [10, 10, 0]
     assert owner.other_owner(2) is None
+    assert [*map(owner.other_holder, range(4))] == ["", "", "b", ""]
     assert "b has not handed it over" in owner.why_unserved(2)
     owner.take(part("aaab", a=replace(A, fence=20), b=replace(B, hold=20)))
     assert owner.fences[:3] == [10, 10, 20]
@@ -175,9 +176,10 @@ def test_a_new_owner_waits_for_the_holder_and_keeps_its_other_fences(owner):
 def test_a_holder_closes_its_slots_and_releases_them_one_by_one(owner):
     moved = part("b", a=replace(A, hold=20, held=0b11), b=replace(B, fence=20))
     assert owner.take(moved) == Change(closed=0b11)
-    assert not any(owner.fences)
+    assert (owner.fences[:3], owner.other_holder(0)) == ([10, 10, 0], "")
     assert owner.claim == Claim("s1", True, 20, 0b11)
     assert owner.take(moved) == owner.release(0b01) == Change()
+    assert owner.fences[:3] == [0, 10, 0]
     assert owner.claim == Claim("s1", True, 20, 0b10)
     owner.release(0b10)
     assert owner.claim == Claim("s1", True, 20, 0)
@@ -243,6 +245,7 @@ def test_a_closing_slot_opens_again_only_after_its_release(owner):
     owner.want(True)
     owner.take(part("aab", a=A, b=B))
     assert not owner.is_serving
+    owner.fences[:2] = 0, 0
     owner.release(0b01)
     assert (owner.fences[:2], owner.claim) == ([10, 0], Claim("s1"))
 

@@ -170,22 +170,26 @@ class Forwarded(Head):
     Attributes:
         fence: that of the receiver in the sender's map.
         reply_type: the content type of the reply, which differs from the request's over HTTP.
+        has_tls: whether the original caller's connection has it.
         token, names: the original caller's token, and the names in its certificate.
     """
 
-    __slots__ = ("fence", "names", "reply_type", "token")
+    __slots__ = ("fence", "has_tls", "names", "reply_type", "token")
 
     fence: int
     reply_type: int
+    has_tls: bool
     token: bytes
     names: tuple[str, ...]
 
 
 @lru_cache(maxsize=_FORWARDED_KEPT)
-def forwarded_field(fence: int, reply_type: int, names: tuple[str, ...], token: bytes) -> str:
-    """Return the value of `FORWARDED_FIELD`: two numbers, then the token and names in hex."""
+def forwarded_field(
+    fence: int, reply_type: int, has_tls: bool, names: tuple[str, ...], token: bytes
+) -> str:
+    """Return the value of `FORWARDED_FIELD`: three numbers, then the token and names in hex."""
     texts = (token, *(name.encode() for name in names))
-    return " ".join((f"{fence} {reply_type:d}", *(each.hex() for each in texts)))
+    return " ".join((f"{fence} {reply_type:d} {has_tls:d}", *(each.hex() for each in texts)))
 
 
 def unwrap_forwarded(request: Request) -> None:
@@ -204,7 +208,8 @@ def unwrap_forwarded(request: Request) -> None:
 def _read_forwarded(name: tuple[str, str], content_type: int, text: str) -> Forwarded | None:
     head = Forwarded(name[0].removeprefix(FORWARDED_PREFIX), name[1], content_type)
     try:
-        fence, reply_type, token, *names = text.split(" ")
+        fence, reply_type, has_tls, token, *names = text.split(" ")
+        head.has_tls = has_tls == "1"
         head.fence, head.reply_type, head.token = int(fence), int(reply_type), bytes.fromhex(token)
         head.names = tuple(bytes.fromhex(each).decode() for each in names)
     except ValueError:

@@ -110,12 +110,13 @@ class PeerCredentials:
         names = head.names if type(head) is Forwarded else self.names
         return (token_name, *names) if token_name else names
 
-    def proof_of(self, request: Request) -> tuple[tuple[str, ...], bytes]:
-        """Return the names in the certificate of a request's caller, and its token."""
+    def proof_of(self, request: Request) -> tuple[bool, tuple[str, ...], bytes]:
+        """Return whether a request's caller uses TLS, its certificate's names, and its token."""
         if type(head := request.head) is Forwarded:
-            return head.names, head.token
+            return head.has_tls, head.names, head.token
         token = self.token if self.token_name is not None else request.token
-        return self._certified_names(), (self._of_server and token) or b""
+        has_tls = self.properties is not _plaintext_properties
+        return has_tls, self._certified_names(), (self._of_server and token) or b""
 
     def _certified_names(self) -> tuple[str, ...]:
         return self.names[1:] if self.token_name else self.names
@@ -125,6 +126,8 @@ class PeerCredentials:
         properties = self.properties()
         if type(head) is not Forwarded:
             return properties
+        if not head.has_tls:
+            return _plaintext_properties()
         kept = {key: each for key, each in properties.items() if "security" in key}
         names = [name.encode(errors="replace") for name in head.names]
         return kept | {"x509_subject_alternative_name": names} if names else kept

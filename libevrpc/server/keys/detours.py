@@ -1,4 +1,4 @@
-"""`Detours`: the calls whose slots are not served here. They wait, or go to the owner."""
+"""`Detours`: the calls whose slots are not served here. They wait, or go to another server."""
 
 from __future__ import annotations
 
@@ -31,6 +31,10 @@ once, so they probably lack a quorum by then."""
 _STREAM_PAUSE_S = 0.15
 """A stream for another owner is refused only after this time, and as if at a limit. Its client then
 tries again, and has the new map by then."""
+
+_FOR_HOLDER = 0
+"""In place of a fence: the receiver runs the call or returns it. If it passed the call on, its own
+stop would cut that call off."""
 
 _LOOK_S = 0.05
 """How often waiting calls are looked at between two maps, and an owner is tried again."""
@@ -78,7 +82,17 @@ class Detours:
         call.was_postponed = True
         wait_s = min(WAITING_SHARE * (call.deadline_s - call.arrived_s), self._wait_s_max)
         again_s = 0.0 if call.stream is None else monotonic_s() + min(_STREAM_PAUSE_S, wait_s / 4)
-        self._route(_Detour(call, slot, call.arrived_s + wait_s, again_s=again_s))
+        detour = _Detour(call, slot, call.arrived_s + wait_s, again_s=again_s)
+        with self._slots.lock:
+            holder = self.owner.other_holder(slot) if self.owner and call.stream is None else ""
+        head = call.request.head
+        if type(head) is Forwarded and head.fence == _FOR_HOLDER:
+            refuse(call, RpcError.from_errno(Errno.STOPPING, "this server has closed the slot"))
+        elif holder:  # A hand-over of many values takes long, and the holder serves meanwhile.
+            assert self.forwarder is not None
+            self.forwarder.forward(call, holder, _FOR_HOLDER, lambda _: self._route(detour))
+        else:
+            self._route(detour)
 
     def look_again(self) -> None:
         """Note that the map or the served slots have changed."""

@@ -22,7 +22,7 @@ from libevrpc.config.derived import tls_mode
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.encoding.protobufs import ContentType
-from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode
 from libevrpc.native import Lock
 from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop
@@ -39,6 +39,11 @@ from libevrpc.protocols.prpc.extensions import (
 from libevrpc.server.calls.call import ServerCall
 
 _DIAL_S = 1.0
+_UNTRUSTED = (
+    "tls_cert_file = %s: the servers of a service with a key forward calls to each other, and would"
+    " refuse this certificate; it must be valid now, tls_ca_file must have its issuer, and it must"
+    " suit a client too unless tls_client_cert = off"
+)
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -79,9 +84,12 @@ class Forwarder:
         self.own_names: tuple[str, ...] = ()
         secure = None
         if tls_mode(settings) != "off":
-            from libevrpc.net.tls import ClientTls, own_names  # loads OpenSSL
+            from libevrpc.net.tls import ClientTls, accepts_itself, own_names  # loads OpenSSL
 
-            self.own_names, name = own_names(settings, parse_endpoint(address).host)
+            host = parse_endpoint(address).host
+            self.own_names, name = own_names(settings, host)
+            if not accepts_itself(settings, name or host or "localhost"):
+                raise ConfigError(_UNTRUSTED % settings.tls_cert_file)
             secure = ClientTls(settings, name=name)
         self._limits = MessageLimits(
             settings.body_bytes_max, settings.header_bytes_max, settings.inflated_bytes_max

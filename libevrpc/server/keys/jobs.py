@@ -9,6 +9,7 @@ from contextvars import Context
 
 from libevrpc.clock import monotonic_s
 from libevrpc.observe.failures import get_logger
+from libevrpc.observe.throttle import Throttle
 
 log = get_logger(__name__)
 
@@ -34,6 +35,12 @@ class Jobs:
         self._threads = 0
         self._idle = 0
         self._linger_s = _LINGER_S
+        self._failures = Throttle()
+
+    @property
+    def backlog(self) -> int:
+        """How many jobs have not begun."""
+        return len(self._jobs)
 
     def run(self, job: Callable[[], object]) -> None:
         """Run a job soon, never on the calling thread."""
@@ -51,9 +58,19 @@ class Jobs:
             try:
                 thread.start()
             except RuntimeError as exc:  # The job waits for the thread of an earlier or later one.
-                log.error("thread %s cannot be started: %s", self._name, exc)
+                if count := self._failures.due(monotonic_s()):
+                    log.error("thread %s cannot be started count=%d: %s", self._name, count, exc)
             else:
                 self._threads += 1
+
+    def run_if_threadless(self) -> None:
+        """Run the waiting jobs here if there is no thread, as in exit functions of Python 3.12."""
+        while True:
+            with self._changed:
+                if self._threads or not self._jobs:
+                    return
+                job = self._jobs.popleft()
+            job()
 
     def close(self) -> None:
         """End the idle threads now, and the others with their last job."""

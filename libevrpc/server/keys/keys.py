@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 from math import inf
-from typing import Any
 
 from libevrpc.call.keys import DeclaredKey
 from libevrpc.clock import monotonic_s
@@ -17,7 +16,7 @@ from libevrpc.server.calls.call import running_call
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.keys.gate import end_visit
 from libevrpc.server.keys.handover import LOOK_S
-from libevrpc.server.keys.per_key import SAVE_WITH_SPILL, PerKey
+from libevrpc.server.keys.per_key import PerKey
 from libevrpc.server.keys.service import KeyedService, unowned_text
 from libevrpc.server.services.methods import MethodEntry
 from libevrpc.server.waiting import InterruptibleEvent
@@ -66,7 +65,7 @@ class Keys:
     def count_unfinished(self, is_drained: bool) -> int:
         """Count the services with slots that should be elsewhere, and are not. Thread-safe."""
         return sum(
-            bool(each.handover.closed or (is_drained and each.owner and each.owner.is_serving))
+            bool(each.handover.is_busy or (is_drained and each.owner and each.owner.is_serving))
             for each in self._services()
         )
 
@@ -87,7 +86,9 @@ class Keys:
         if len(self._served) >= SERVICES_MAX:
             raise UsageError(f"{name}: a server has at most {SERVICES_MAX} services with a key")
         states = [each for each in getattr(target, "__dict__", {}).values() if type(each) is PerKey]
-        _check_features(key, entries, states)
+        _check_features(key, entries)
+        for state in states:
+            state._check_spill_(name, key.spill)
         service = KeyedService(name, key, self._settings, self._policy, self._wait_for)
         served = _Served(service, entries, bool(states))
         if self._address is not None:
@@ -104,7 +105,7 @@ class Keys:
         """Close the removed services that are done; raise UsageError if `name` is not done."""
         for served in list(self._served.values()):
             service = served.service
-            if served.is_removed and not service.handover.closed:
+            if served.is_removed and not service.handover.is_busy:
                 self._served = {k: v for k, v in self._served.items() if v is not served}
                 service.close()
         if name in self._served:
@@ -201,7 +202,7 @@ class Keys:
         once_moved()
         for service in services:
             service.quit()
-        _wait_while(lambda: any(each.handover.closed for each in services), inf, hurry)
+        _wait_while(lambda: any(each.handover.is_busy for each in services), inf, hurry)
 
 
 def _wait_while(condition: Callable[[], bool], until_s: float, hurry: InterruptibleEvent) -> None:
@@ -209,9 +210,7 @@ def _wait_while(condition: Callable[[], bool], until_s: float, hurry: Interrupti
         pass
 
 
-def _check_features(
-    key: DeclaredKey, entries: Iterable[MethodEntry], states: Iterable[PerKey[Any, Any]]
-) -> None:
+def _check_features(key: DeclaredKey, entries: Iterable[MethodEntry]) -> None:
     """Raise UsageError for what cannot work together with a key."""
     for entry in entries:
         if entry.inline:
@@ -219,5 +218,3 @@ def _check_features(
         if entry.batcher is not None and not key.spill:
             text = f"{entry.label} cannot be batched: a batch has several keys, each with its owner"
             raise UsageError(f"{text}; remove @batched, or declare spill=True")
-        if key.spill and any(each._save_ is not None for each in states):
-            raise UsageError(SAVE_WITH_SPILL % entry.service)

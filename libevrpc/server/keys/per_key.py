@@ -9,6 +9,7 @@ from threading import get_ident
 from typing import Any, Generic, TypeVar, overload
 
 from libevrpc.call.scope import current_scope
+from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall
@@ -18,10 +19,9 @@ Key = TypeVar("Key")
 Value = TypeVar("Value")
 
 _OUTSIDE = (
-    "hold() is for a handler of a service that declares its key, while it serves its call; in a"
-    " test, call the service through libevrpc.testing.serve"
+    "hold() works only within a call, in the thread or task of its handler; in a test, call the"
+    " service through libevrpc.testing.serve"
 )
-SAVE_WITH_SPILL = "%s may spill, so several servers can have one key: its PerKey cannot have a save"
 
 
 class PerKey(Generic[Key, Value]):
@@ -58,12 +58,12 @@ class PerKey(Generic[Key, Value]):
         size_max: int = 10_000,
     ) -> None: ...
     def __init__(self, load: Any, save: Any = None, *, size_max: Any = 10_000) -> None:
-        if not callable(load) or not (save is None or callable(save)):
+        if not all(callable(e) and _takes_two(e) for e in (load, load if save is None else save)):
             raise UsageError("PerKey takes the functions load(key, fence) and save(key, value)")
         if type(size_max) is not int or size_max < 1:
             raise UsageError(f"size_max = {size_max!r}: must be a whole number from 1")
         self._load = load
-        self._save_ = save
+        self._save = save
         self._size_max = size_max
         self._service = ""
 
@@ -88,17 +88,21 @@ class PerKey(Generic[Key, Value]):
         hold.shared = shared
         return hold
 
+    def _check_spill_(self, service: str, spill: bool) -> None:
+        if spill and self._save is not None:
+            text = f"{service} may spill, so several servers can have one key"
+            raise UsageError(f"{text}: its PerKey cannot have a save")
+
     def _values_in_(self, slots: Slots) -> Values:
         """Make the values of a server at their first use. Under its lock."""
-        if slots.spill and self._save_ is not None:
-            raise UsageError(SAVE_WITH_SPILL % slots.name)
+        self._check_spill_(slots.name, slots.spill)
         self._service = self._service or slots.name
         if self._service != slots.name:
             raise UsageError(
                 f"{self._service} and {slots.name} have different owners for one key: give each"
                 " service its own PerKey"
             )
-        slots.values[self] = Values(slots, self._load, self._save_, self._size_max)
+        slots.values[self] = Values(slots, self._load, self._save, self._size_max)
         return slots.values[self]
 
 
@@ -156,6 +160,7 @@ class Hold(Generic[Value]):
                 values.admit(entry)
             if len(values.by_key) > values.kept_max:
                 values.evict()
+                self.slots.dispose()
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         self.__exit__(kind, error, trace)
@@ -211,7 +216,7 @@ class Hold(Generic[Value]):
         try:
             yield
             if self._error is not None:
-                raise self._error
+                raise self._error.with_traceback(self.entry.trace)
         except BaseException:
             self.__exit__(None, None, None)
             raise
@@ -221,4 +226,22 @@ class Hold(Generic[Value]):
 
 
 def _error_without_visit(call: ServerCall) -> Exception:
-    return call.cancel_error() if call.cancelled else UsageError(_OUTSIDE)
+    if call.entry.gate is None:
+        text = f"{call.entry.service} declares no key, so it cannot use hold()"
+        return UsageError(f'{text}: name a parameter, as in @libevrpc.service(key="user")')
+    if call.cancelled:
+        return call.cancel_error()
+    if call.returned_s or call.replied_early:
+        return UsageError(_OUTSIDE)
+    return RpcError(StatusCode.UNAVAILABLE, f"{call.entry.service} has lost the key")  # just now
+
+
+def _takes_two(function: Any) -> bool:
+    """Return whether it can be called with two arguments. A wrong `save` would lose all changes."""
+    try:
+        signature_of(function, follow_wrapped=False).bind(None, None)
+    except TypeError:
+        return False
+    except ValueError:  # Some built-in functions have no signature.
+        pass
+    return True

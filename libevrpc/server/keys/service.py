@@ -21,7 +21,6 @@ from libevrpc.server.keys.values import UNOWNED, Slots
 
 log = logging.getLogger(__name__)
 
-_ALL_UNOWNED = [UNOWNED] * KEY_SLOTS
 _OLD_CENTERS = "the leader of the centers is of version 0.4.0 or earlier; upgrade all centers first"
 _JOIN_S = 1.0
 
@@ -52,7 +51,11 @@ class KeyedService:
             slots, key, policy, settings.workers, settings.queue_max, self.detours.begin
         )
         self.handover = Handover(
-            slots, settings.drain_s, lambda: policy.own_calls.unfinished(), self._release
+            slots,
+            settings.drain_s,
+            lambda: policy.own_calls.unfinished(),
+            self.gate.empty_closed_lines,
+            self._release,
         )
         self._settings = settings
 
@@ -65,7 +68,7 @@ class KeyedService:
     def start_unowned(self, reason: str) -> None:
         """Run all calls that arrive; `hold` refuses with the reason, unless the key may spill."""
         self.slots.why_unowned = unowned_text(self.name, reason)
-        self.slots.fences = _ALL_UNOWNED
+        self.slots.fences = [UNOWNED] * KEY_SLOTS
 
     def start_with_centers(self, address: str) -> Forwarder:
         """Serve what the map will grant to the server at `address`."""
@@ -118,9 +121,8 @@ class KeyedService:
 
     def _apply(self, owner: Owner, change: Change) -> None:
         """Let the calls and the centers learn of a step. Under the lock."""
-        self.slots.fences = _ALL_UNOWNED if owner.is_ignored else owner.fences
+        self.slots.fences = [UNOWNED] * KEY_SLOTS if owner.is_ignored else owner.fences
         self.handover.begin(slots_in(change.closed))
-        self.gate.empty_closed_lines()
         self.detours.look_again()
         self.on_change()
 
@@ -133,19 +135,18 @@ class KeyedService:
         return grant is not None and grant.wanted
 
     def quit(self) -> None:
-        """Close all slots for good. `handover.closed` has those that are not released yet."""
+        """Give up all slots for good. `handover.is_busy` until they are released."""
         if self.owner is not None:
             self._step(Owner.quit)
         elif self.slots.fences[0] > 0:
             with self.slots.lock:
                 self.slots.fences = [0] * KEY_SLOTS
                 self.handover.begin(range(KEY_SLOTS))
-                self.gate.empty_closed_lines()
             self.handover.go_on()
 
     def close(self) -> None:
         """Drop what is left, and end the threads and connections. Once, after `quit`."""
-        if self.handover.closed:
+        if self.handover.is_busy:
             with self.slots.lock:
                 report = self.handover.drop_all("the stop was cut short")
             report()

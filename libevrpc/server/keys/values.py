@@ -9,11 +9,12 @@ from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
+from types import TracebackType
 from typing import Any, Protocol
 
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import RpcError, StatusCode
+from libevrpc.errors import RpcError, StatusCode, UsageError, with_article
 from libevrpc.native import Lock
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.observe.throttle import Throttle
@@ -49,6 +50,8 @@ class Slots:
         visits: by slot, how many calls have started and are not done.
         entries: by slot, those of all `values`.
         values: by the `PerKey` that declares them.
+        discarded: values whose last reference is dropped without the lock, since a destructor is
+            code of the program, and may be slow.
         why_unowned: why the fences are `UNOWNED`, if the service may not spill.
     """
 
@@ -68,6 +71,7 @@ class Slots:
         self.visits = [0] * KEY_SLOTS
         self.entries: dict[int, dict[Entry, None]] = {}
         self.values: dict[object, Values] = {}
+        self.discarded: list[object] = []
         self.why_unowned = ""
         self.loads = Jobs("libevrpc-load", LOADS_MAX)
         self.saves = Jobs("libevrpc-save", SAVES_MAX)
@@ -82,6 +86,11 @@ class Slots:
             return self._wait_for(result) if inspect.isawaitable(result) else result
 
         return self._context.copy().run(run)
+
+    def dispose(self) -> None:
+        """Let a thread of the saves drop the `discarded` values."""
+        if self.discarded:
+            self.saves.run(self.discarded.clear)
 
 
 class Holder(Protocol):
@@ -105,6 +114,7 @@ class Entry:
         save_began_s: when that save has left its queue; 0: not yet.
         failed_s: when its last save has failed; 0: it has not.
         is_kept: False once it is forgotten. A load or save that still runs then has no effect.
+        trace: that of the error with which it was forgotten. Each `raise` would lengthen it.
     """
 
     values: Values
@@ -118,6 +128,7 @@ class Entry:
     save_began_s: float = 0.0
     failed_s: float = 0.0
     is_kept: bool = True
+    trace: TracebackType | None = None
 
 
 class Values:
@@ -139,6 +150,7 @@ class Values:
     ) -> None:
         self.by_key: OrderedDict[Any, Entry] = OrderedDict()
         self.kept_max = size_max  # grows by one for each save that has not ended
+        self.has_save = save is not None
         self._slots = slots
         self._load = load
         self._save = save
@@ -161,7 +173,7 @@ class Values:
                 raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"{text} them as fast as others come")
             entry = self.by_key[key] = Entry(self, key, slot, {}, OrderedDict(), busy=True)
             self._slots.entries.setdefault(slot, {})[entry] = None
-            self.evict()  # first, since the values may be large
+            self.evict()
             self._slots.loads.run(partial(self._run_load, entry, holder.fence))
         entry.waiters[call] = holder
         self.admit(entry)
@@ -199,6 +211,9 @@ class Values:
     def forget(self, entry: Entry, error: BaseException | None) -> None:
         """Drop a value without saving it; its waiters fail with `error`."""
         entry.is_kept = False
+        entry.trace = None if error is None else error.__traceback__
+        if not (entry.holders or entry.saving):
+            self._discard(entry)
         self.kept_max -= entry.saving
         del self.by_key[entry.key]
         of_slot = self._slots.entries[entry.slot]
@@ -209,13 +224,23 @@ class Values:
             _, waiter = entry.waiters.popitem(last=False)
             waiter.wake(error)
 
+    def _discard(self, entry: Entry) -> None:
+        self._slots.discarded.append(entry.value)
+        entry.value = None
+
     # -- jobs: not under the lock -------------------------------------------------------
 
     def _run_load(self, entry: Entry, fence: int) -> None:
         value, error = None, None
+        self._slots.discarded.clear()  # first, since the values may be large
         try:
             if entry.is_kept:
                 value = self._slots.run(self._load, entry.key, max(fence, 0))
+            if self.has_save and isinstance(value, int | float | str | bytes):
+                raise UsageError(
+                    f"load has returned {with_article(type(value).__name__)}, which no call can"
+                    " change before it is saved: keep it in a dataclass or a list"
+                )
         except BaseException as exc:  # noqa: BLE001 - it is raised in the calls that wait
             error = exc
         with self._slots.lock:
@@ -240,6 +265,7 @@ class Values:
         with self._slots.lock:
             if entry.is_kept:
                 self._end_save(entry, failed_s)
+        self._slots.discarded.clear()
 
     def _end_save(self, entry: Entry, failed_s: float) -> None:
         entry.saving = False
@@ -250,7 +276,7 @@ class Values:
             entry.busy = False
             self.admit(entry)
         elif entry.waiters:  # `save` may have closed the value, so it is not used again.
-            entry.value = None
+            self._discard(entry)
             fence = next(iter(entry.waiters.values())).fence
             self._slots.loads.run(partial(self._run_load, entry, fence))
         else:

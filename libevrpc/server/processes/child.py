@@ -63,7 +63,8 @@ class ChildServer:
         figures, families: return those of this process; the latter are the program's own metrics.
         list_running: see `StuckWatch`.
         memory_bytes_max: the setting `process_memory_bytes_max`.
-        exit_s: how long a stop may take beyond `drain_s`.
+        exit_s: how long a stop may take beyond `drain_s`, or beyond its last save.
+        is_saving: returns whether keys are being handed over, which has limits of its own.
         abort: makes a stop end at once.
         stop_drain_s: returns the `drain_s` of the stop; None until `stop` is called.
         ended: called in the parent with the number of a child that has ended.
@@ -84,6 +85,7 @@ class ChildServer:
     list_running: Callable[[], list[RunningCall]]
     memory_bytes_max: int
     exit_s: float
+    is_saving: Callable[[], bool]
     abort: Callable[[], None]
     stop_drain_s: Callable[[], float | None]
     ended: Callable[[int], None]
@@ -268,6 +270,9 @@ class _Child:
             server.stop_aside(self._stops[0])
         if drain_s is not None:  # The parent may not know of this stop, so the child limits it.
             self._abort_at_s = min(self._abort_at_s, monotonic_s() + drain_s + server.exit_s)
+            if monotonic_s() < self._abort_at_s and server.is_saving():
+                self._abort_at_s = max(self._abort_at_s, monotonic_s() + server.exit_s)
+                self._parent.send("saving")
             if monotonic_s() >= self._abort_at_s:
                 server.abort()
 

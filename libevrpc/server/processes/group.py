@@ -196,6 +196,7 @@ class ProcessGroup:
         self._was_ready = False
         self._started = False
         self._stopping = False
+        self._saving_until_s = 0.0
 
     def start(self, interrupted: Callable[[], bool]) -> None:
         """Start the children; return once all listen, or `interrupted` returns True.
@@ -294,9 +295,10 @@ class ProcessGroup:
                     if child.in_hooks:  # it reads no message before they return
                         self._launcher.terminate(child.pid)
                 self._changed.wait(_CHECK_S)
-        wait_until(
-            lambda: abort.is_set() or not self._children, [abort, self._child_ended], until_s
-        )
+        events = [abort, self._child_ended]
+        while not wait_until(lambda: abort.is_set() or not self._children, events, until_s):
+            if (until_s := self._saving_until_s) <= monotonic_s():
+                break
         with self._changed:
             self._send("abort")
             self._changed.wait_for(lambda: not self._children, _ABORT_S)
@@ -366,6 +368,8 @@ class ProcessGroup:
                     child.in_hooks = running
                 case ["exiting"]:
                     child.is_exiting = True
+                case ["saving"]:
+                    self._saving_until_s = monotonic_s() + self._server.exit_s
                 case "unfinished", count:
                     child.unfinished = count
                 case "stuck", count:

@@ -153,6 +153,7 @@ def _child_server(parts: ServerParts, common: SharedPort, is_spawned: bool) -> C
         list_running=parts.threads.watch.list_running,
         memory_bytes_max=parts.server.settings.process_memory_bytes_max,
         exit_s=exit_s,
+        is_saving=parts.lifecycle.is_saving,
         abort=parts.lifecycle.abort,
         stop_drain_s=lambda: parts.state.drain_s,
         ended=lambda number: common.table.leave(number - 1),

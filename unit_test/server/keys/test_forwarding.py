@@ -60,7 +60,7 @@ def serve_pair(fleet, **settings):
 
 def forge(raw, names=(), token=b"", method="Accounts.look", field=None):
     """Send a call that claims to be forwarded; return the reply."""
-    field = forwarded_field(1, ContentType.JSON, names, token) if field is None else field
+    field = forwarded_field(1, ContentType.JSON, True, names, token) if field is None else field
     raw.call(
         FORWARDED_PREFIX + method,
         b'["ada"]',
@@ -166,7 +166,7 @@ class TestCertificates:
 
     @pytest.mark.parametrize("wire", ["prpc", "grpc"])
     def test_metadata_of_that_name_changes_no_identity(self, site, wire):
-        field = forwarded_field(1, ContentType.MSGPACK, ("admin.test",), b"")
+        field = forwarded_field(1, ContentType.MSGPACK, True, ("admin.test",), b"")
         controller = ClientController(metadata={FORWARDED_FIELD: field})
         for address in (site.owner.address, site.front):
             client = site.client("shop.test", address=address, wire=wire)
@@ -175,7 +175,7 @@ class TestCertificates:
                 client.call(f"{FORWARDED_PREFIX}Accounts.look", "ada", controller=controller)
 
     def test_headers_of_that_name_change_no_identity(self, site):
-        field = forwarded_field(1, ContentType.JSON, ("admin.test",), b"")
+        field = forwarded_field(1, ContentType.JSON, True, ("admin.test",), b"")
         headers = {"content-type": "application/json", FORWARDED_FIELD: field}
         headers[f"x-meta-{FORWARDED_FIELD}"] = field
         answers = []
@@ -434,3 +434,23 @@ def test_a_caller_that_disconnects_cancels_its_forwarded_call(fleet):
     wait_until(lambda: owner.seen)
     client.close()
     wait_until(lambda: owner.server.statistics().cancelled, WAIT_S)
+
+
+@pytest.fixture
+def files(tmp_path):
+    issuer = trustme.CA()
+    issuer.cert_pem.write_to_path(tmp_path / "issuer")
+    issuer.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "own")
+    return {"tls_ca_file": str(tmp_path / "issuer"), "tls_cert_file": str(tmp_path / "own")}
+
+
+def test_a_forwarded_call_has_tls_only_if_its_caller_has(fleet, files):
+    owner, front = serve_pair(fleet, tls="optional", tls_client_cert="optional", **files)
+    for settings in ({}, {"tls_ca_file": files["tls_ca_file"]}):
+        fleet.client(front, **settings).call("Accounts.look", "ada")
+    assert [each["transport_security_type"] for _, each in owner.seen] == [[b"insecure"], [b"ssl"]]
+
+
+def test_a_server_whose_replicas_would_refuse_its_certificate_does_not_start(fleet, files):
+    with pytest.raises(ConfigError, match="would refuse this certificate"):
+        fleet.serve(Accounts(), tls_cert_file=files["tls_cert_file"])

@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import contextvars
 import threading
+import traceback
+import weakref
 from dataclasses import dataclass
 from functools import partial
 
@@ -296,7 +298,7 @@ def test_a_misused_hold_says_what_is_wrong_and_spoils_no_value(start):
     tool.client.call("Tool.run_async", "ada")
     assert tool.client.call("Tool.hold", "ada") == 1
     tool.steps["load eve"] = partial(hold, "eve")
-    with fails("", "is for a handler"):
+    with fails("", "works only within a call"):
         tool.client.call("Tool.hold", "eve")
 
 
@@ -311,7 +313,7 @@ def test_a_hold_needs_a_running_call_with_a_key(start):
     with pytest.raises(UsageError, match="testing.serve"):
         Plain().hold()
     tool.server.add_object(Plain())
-    with fails("", "declares its key"):
+    with fails("", "Plain declares no key"):
         tool.client.call("Plain.hold")
     tool.client.call("Tool.hold", "ada")
     tool.steps["run"] = lambda: contexts.append(contextvars.copy_context())
@@ -550,3 +552,71 @@ def test_the_faults_of_a_test_leave_the_state_working(store):
         served.faults.delay(0.001)
         assert (counter.add("ada"), counter.add_async("ada")) == (2, 3)
     assert store.counts == {"ada": 3}
+
+
+@live
+def test_a_stop_saves_where_python_refuses_new_threads(start, monkeypatch):
+    def refuse(thread, start_thread=threading.Thread.start):
+        if thread.name in ("libevrpc-save", "libevrpc-handover"):
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+        start_thread(thread)
+
+    tool = start()
+    for number in range(100):
+        tool.client.call("Tool.hold", f"user {number}")
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    tool.server.stop()
+    assert sum(each.startswith("save") for each in tool.log) == 100
+
+
+@virtual
+def test_the_traceback_of_a_failed_load_does_not_grow_with_its_waiters(world, start, caplog):
+    error, tool = OSError("no database"), start()
+    tool.steps["load ada"] = lambda: pause(5)() or raising(error)()
+    for call in [begin(world, tool, "Tool.hold_async", "ada") for _ in range(30)]:
+        with fails("UNKNOWN", "no database"):
+            call.result()
+    assert len(traceback.extract_tb(error.__traceback__)) < 30
+
+
+@live
+@pytest.mark.parametrize("saves", [False, True])
+def test_a_slow_destructor_of_an_evicted_value_stops_no_other_key(saves):
+    class Model:
+        pass
+
+    @libevrpc.service(key="name")
+    class Models:
+        _models = PerKey(lambda name, fence: Model(), slice if saves else None, size_max=2)
+
+        def use(self, name: str) -> None:
+            with self._models.hold(name) as model:
+                if name == "old":
+                    weakref.finalize(model, lambda: (entered.set(), release.wait(2 * WAIT_S)))
+
+    entered, release = threading.Event(), threading.Event()
+    with testing.serve(Models()) as served, contextlib.ExitStack() as stack:
+        stack.callback(release.set)
+        for name in ("old", "kept"):
+            served.client.call("Models.use", name)
+        evicting = served.client.future("Models.use", "new")
+        assert entered.wait(WAIT_S)
+        served.client.call("Models.use", "kept")
+        release.set()
+        evicting.result()
+
+
+@pytest.mark.parametrize(
+    "functions", [(lambda user: [],), (slice, lambda user, value, fence: None), (slice, 3)]
+)
+def test_a_load_or_save_with_other_parameters_is_refused_at_once(functions):
+    with pytest.raises(UsageError, match=r"save\(key, value\)"):
+        PerKey(*functions)
+
+
+@live
+def test_a_value_that_is_saved_must_be_changeable(start):
+    tool = start()
+    tool.values = PerKey(lambda user, fence: 0, slice)
+    with fails("", "has returned an int, which no call can change"):
+        tool.client.call("Tool.hold", "ada")

@@ -4,12 +4,15 @@ import asyncio
 import contextvars
 import queue
 import threading
+import zlib
 from collections.abc import AsyncIterator
 
 import pytest
 
 import libevrpc
 from libevrpc import RpcError, UsageError
+from libevrpc.balancing.slots import KEY_SLOTS
+from libevrpc.server.keys import handover
 from unit_test.support.fleets import KEYS, Counter, counting, fails, keys_of, owners_among
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -515,3 +518,31 @@ def test_the_streams_of_a_proxy_follow_their_keys(fleet, pair, wire):
         pair.shared_by(pair.second)
         pair.first.server.resume()
         pair.shared_by(pair.first, pair.second)
+
+
+@slow
+@pytest.mark.parametrize("change", ["drain", "stop"])
+def test_the_old_owner_serves_the_keys_whose_saves_are_not_due_yet(
+    store, pair, pool, monkeypatch, change
+):
+    def slot_of(key):
+        return zlib.crc32(key.encode()) % KEY_SLOTS
+
+    def save_slowly(key):
+        if key != first:
+            release.wait(WAIT_S)
+
+    monkeypatch.setattr(handover, "SAVE_PATIENCE_S", WAIT_S)
+    keys, release = [f"key {each}" for each in range(400)], threading.Event()
+    for key in keys:
+        pair.routed.add(key)
+    first, *_, last = sorted((e for e in keys if store.loaded[e] is pair.first), key=slot_of)
+    store.before_save = save_slowly
+    changed = pool.submit(getattr(pair.first.server, change))
+    wait_until(lambda: pair.at_second.where(first) == pair.second.address)
+    assert [each.add(last) for each in (pair.routed, pair.at_first, pair.at_second)] == [2, 3, 4]
+    assert store.loaded[last] is pair.first
+    release.set()
+    changed.result()
+    wait_until(lambda: pair.at_second.where(last) == pair.second.address)
+    assert pair.routed.add(last) == 5
