@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import RpcError, StatusCode, UsageError, with_article
+from libevrpc.errors import RpcError, StatusCode
 from libevrpc.native import Lock
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.observe.throttle import Throttle
@@ -236,11 +236,6 @@ class Values:
         try:
             if entry.is_kept:
                 value = self._slots.run(self._load, entry.key, max(fence, 0))
-            if self.has_save and isinstance(value, int | float | str | bytes):
-                raise UsageError(
-                    f"load has returned {with_article(type(value).__name__)}, which no call can"
-                    " change before it is saved: keep it in a dataclass or a list"
-                )
         except BaseException as exc:  # noqa: BLE001 - it is raised in the calls that wait
             error = exc
         with self._slots.lock:

@@ -612,11 +612,3 @@ def test_a_slow_destructor_of_an_evicted_value_stops_no_other_key(saves):
 def test_a_load_or_save_with_other_parameters_is_refused_at_once(functions):
     with pytest.raises(UsageError, match=r"save\(key, value\)"):
         PerKey(*functions)
-
-
-@live
-def test_a_value_that_is_saved_must_be_changeable(start):
-    tool = start()
-    tool.values = PerKey(lambda user, fence: 0, slice)
-    with fails("", "has returned an int, which no call can change"):
-        tool.client.call("Tool.hold", "ada")
