@@ -222,6 +222,9 @@ def measure(stack: ExitStack, arguments: argparse.Namespace) -> dict[str, float]
         if pairs := list(zip(costs[one], costs.get(other, ()), strict=False)):
             figures[f"{one}_to_{other}"] = median(a[0] / b[0] for a, b in pairs)
             figures[f"{one}_to_{other}_in_servers"] = median(a[1] / b[1] for a, b in pairs)
+    pairs = list(zip(costs["by_key"], costs["unkeyed"], strict=True))
+    # The servers' part is `hold` and the check of the owner. The rest is the client's routing.
+    figures["hold_and_check_add"] = median((a[1] - b[1]) / b[0] for a, b in pairs)
     waits_ms = move_waits_ms(limiter, servers[0], arguments.moves)
     return figures | {"move_median_ms": median(waits_ms), "move_max_ms": max(waits_ms)}
 
