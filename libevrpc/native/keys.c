@@ -95,7 +95,8 @@ static PyObject *plain_call(void) {
   PyObject *variable = CONSTANT("call.scope", SCOPE), *scope = NULL;
   if (PyErr_Occurred() || PyContextVar_Get(variable, NULL, &scope) || !scope) return NULL;
   PyObject *call = scope == Py_None ? Py_None : GET(scope, call);
-  call = call == Py_None || IS(GET(call, entry), is_async) ? NULL : Py_NewRef(call);
+  PyObject *method = call == Py_None ? NULL : GET(call, entry);
+  call = method && !IS(method, is_async) ? Py_NewRef(call) : NULL;
   Py_DECREF(scope);
   return call;
 }

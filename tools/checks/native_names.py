@@ -73,6 +73,17 @@ CLASSES: dict[str, dict[str, str]] = {
         "method": ".client.method:MethodSpec",
         "streams": ".protocols.events:Streams",
     },
+    "keys.c": {
+        "arguments[0] hold": ".server.keys.per_key:Hold",
+        "arguments[1] call": ".server.calls.call:ServerCall",
+        "by_key": "collections:OrderedDict",
+        "entry": ".server.keys.values:Entry",
+        "gate": ".server.keys.gate:Gate",
+        "method": ".server.services.methods:MethodEntry",
+        "scope": ".call.scope:CallScope",
+        "slots": ".server.keys.values:Slots",
+        "values": ".server.keys.values:Values",
+    },
     "poller.c": {
         "collections": "collections",
         "corked": ".net.transport:Transport",

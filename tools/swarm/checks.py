@@ -22,11 +22,13 @@ REFUSALS = (1011, STOPPING, 2004)
 ALARMING = re.compile(r"ERROR|CRITICAL|Traceback|Fatal Python error|Warning:|the stop cuts off")
 ESCAPED = re.compile(r"(?m)^.*handler failed in its own call.*(?:\n(?!\d{4}-\d\d-).*)*")
 """The entry, with its traceback, of a nested call's error that the swarm's handlers pass on."""
+REMOVED = re.compile(r"(?m)^.*keys are abandoned.*the centers had removed this server.*")
+"""The price of a freeze or a cut. The check of the counters judges whether a loss is allowed."""
 
 
 def check_log(name: str, text: str) -> list[Violation]:
     """Return a violation for each line of a log that shows an error or abandoned work."""
-    lines = ESCAPED.sub("", text).splitlines()
+    lines = REMOVED.sub("", ESCAPED.sub("", text)).splitlines()
     return [Violation("log", f"{name}: {line}") for line in lines if ALARMING.search(line)]
 
 
