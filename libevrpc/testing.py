@@ -318,7 +318,7 @@ class _LocalCall:
         self.replies: list[Any] = []
         self.end_hooks = EndHooks()
         self.stop_notice = StopNotice()
-        self.auth_properties = PeerCredentials(None).properties
+        self.auth_properties = lambda call: PeerCredentials(None).properties()
         self._at_end: list[Callable[[], object]] = []
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sized
+from collections.abc import Callable, Collection, Sized
 from copy import copy
 from typing import Any, Literal, cast
 
@@ -63,9 +63,12 @@ def refuse_key(keywords: dict[str, Any]) -> None:
         )
 
 
-def _refuse_owned_keys(service: str, endpoints: Iterable[Endpoint]) -> None:
-    """Raise UsageError if every server would forward its call to the one owner of the key."""
-    marks = filter(None, map(mark_of, declarations_of(service)))
+def _refuse_owned_keys(service: str, endpoints: Collection[Endpoint]) -> None:
+    """Raise UsageError if every server would forward its call to the one owner of the key.
+
+    A plain list of servers has no grants, so there only an imported class shows the key.
+    """
+    marks = filter(None, map(mark_of, declarations_of(service) if len(endpoints) > 1 else ()))
     tags = (tag for each in endpoints for tag in each.tags if tag.startswith(GRANT))
     if any(each.key and not each.key.spill for each in marks) or any(
         tag.endswith(f":{service}") for tag in tags

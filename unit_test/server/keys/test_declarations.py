@@ -333,9 +333,12 @@ def test_a_proxy_refuses_another_key_and_a_client_a_broadcast(store):
         for client in (served.client, served.async_client):
             with pytest.raises(UsageError, match="declares the key user"):
                 client.proxy(Counter, key="ada")
-        with pytest.raises(UsageError, match="do not broadcast"):
-            served.client.broadcast("Counter.add", "ada")
-        assert served.client.broadcast("Cache.fence", "ada") == {served.address: 0}
+        with testing.serve(Counter(store), Cache()) as other:
+            both = served.address, other.address
+            with libevrpc.RpcClient("list://" + ",".join(both)) as client:
+                with pytest.raises(UsageError, match="do not broadcast"):
+                    client.broadcast("Counter.add", "ada")
+                assert client.broadcast("Cache.fence", "ada") == dict.fromkeys(both, 0)
     assert not store.fences
 
 

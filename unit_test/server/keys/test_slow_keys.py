@@ -13,7 +13,7 @@ pytestmark = pytest.mark.virtual
 
 
 @libevrpc.service(key="user")
-class Work:
+class Chores:
     def __init__(self):
         self.ran = []
         self._values = PerKey(lambda user, fence: None)
@@ -30,13 +30,13 @@ class Work:
 
 class Site:
     def __init__(self, world, stack, **settings):
-        self._world, self.work = world, Work()
+        self._world, self.work = world, Chores()
         settings = {"workers": 4, "threads": 1, "call_timeout_max_s": 1000} | settings
         self.server = stack.enter_context(testing.serve(self.work, **settings)).server
         self.client = stack.enter_context(RpcClient(self.server.address, retries_max=0))
 
     def begin(self, *arguments, timeout_s=500):
-        future = self.client.future("Work.run", *arguments, timeout_s=timeout_s)
+        future = self.client.future("Chores.run", *arguments, timeout_s=timeout_s)
         self._world.advance(0.01)
         return future
 
@@ -47,7 +47,7 @@ class Site:
 
     def require_quick_call(self):
         with self._world.takes(0, within_s=0.05):
-            assert self.client.call("Work.run", "quick", -1, timeout_s=1) == -1
+            assert self.client.call("Chores.run", "quick", -1, timeout_s=1) == -1
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_a_slow_key_leaves_a_worker_to_others_and_keeps_its_order(start, workers
 def test_the_streams_of_a_slow_key_leave_a_worker_to_others(world, start):
     site = start()
     site.begin("slow", 0, 10)
-    streams = [site.client.stream("Work.watch", "slow", timeout_s=500) for _ in range(12)]
+    streams = [site.client.stream("Chores.watch", "slow", timeout_s=500) for _ in range(12)]
     world.advance(0.1)
     site.require_quick_call()
     assert [list(each) for each in streams] == [[0]] * 12
@@ -129,7 +129,7 @@ def test_one_way_calls_wait_in_a_line_and_run_once(world, start):
     site = start()
     site.begin("slow", 0, 2)
     for number in range(1, 9):
-        site.client.oneway("Work.run", "slow", number, timeout_s=100)
+        site.client.oneway("Chores.run", "slow", number, timeout_s=100)
     world.advance(3)
     assert sorted(site.work.ran) == [*range(9)]
 
