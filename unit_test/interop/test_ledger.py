@@ -200,7 +200,7 @@ def freeze(server: Process, database: str) -> None:
     """Freeze a server at any moment, except while it has locked SQLite's file."""
     with ExitStack() as stack:
         if "://" not in database:
-            holder = stack.enter_context(closing(sqlite3.connect(database, WAIT_S)))
+            holder = stack.enter_context(closing(sqlite3.connect(database, timeout=WAIT_S)))
             holder.execute("BEGIN EXCLUSIVE")
         server.freeze()
         os.waitpid(server.pid, os.WUNTRACED)

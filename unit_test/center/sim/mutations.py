@@ -822,12 +822,12 @@ def fence_not_raised(next_grants):
     }
 
 
-@planted(22, "K2", "stamps are read from the leader's clock alone", keyed_tables, "next_stamp")
+@planted(23, "K2", "stamps are read from the leader's clock alone", keyed_tables, "next_stamp")
 def stamps_by_the_clock(before):
     return lambda highest, unix_us: unix_us
 
 
-@planted(1, "K3", "a call is forwarded by an older map than its sender's", Owner, "other_owner")
+@planted(2, "K3", "a call is forwarded by an older map than its sender's", Owner, "other_owner")
 def forwarded_by_any_map(other_owner):
     return lambda self, slot, sent_fence=0: other_owner(self, slot)
 
