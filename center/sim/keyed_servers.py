@@ -85,7 +85,7 @@ class KeyedServer(ServerHost):
         self._poll()
 
     def leave(self) -> None:
-        """Give up the slots, save them, and only then say goodbye."""
+        """Give up the slots, save them, and only then deregister."""
         if self.running and not self._is_stopping:
             self._is_stopping = True
             self._after(0.0, self._announce)

@@ -322,7 +322,7 @@ class Lifecycle:
         log.log(self.log_level, "stopped")
 
     def _shut_down_with(self, keys: Keys, drain_s: float) -> None:
-        """Hand over the keys before the goodbye, which would let their next owners load at once."""
+        """Hand over the keys, and then deregister, which lets their next owners load at once."""
 
         def after_calls() -> None:
             keys.close(max(0.0, until_s - monotonic_s()), self.hurry)
