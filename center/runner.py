@@ -20,7 +20,7 @@ import random
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
@@ -273,7 +273,7 @@ class Runner:
         self._figures = Figures(settings.expiry_s)
         self._planner: Callable[[], SlotPlanner | None] = lambda: None
         self._overview = self._make_overview()
-        self._history = History(self._overview.note_departures)
+        self._history = History(self._overview.note_changes)
         self._stopping = False
         self._stopped = False
         self._failure: BaseException | None = None
@@ -310,7 +310,7 @@ class Runner:
             {each: address for each, address in self._addresses.items() if each != self._id},
             credentials_of(self._settings),
             tls_optional=tls_mode(self._settings) == "optional",
-            reasons=self._reasons,
+            planner=lambda: self._planner(),
         )
 
     def _make_node(self, data_dir: Path, new_cluster: bool) -> Node:
@@ -345,13 +345,10 @@ class Runner:
             weights=WeightPolicy(slow_start_s=self._settings.slow_start_s),
             usage_of=self._figures.usage_of,
             unix_us=unix_us,
+            loads_of=self._figures.slot_loads_of,
         )
         self._planner = weakref.ref(planner)  # its memory is freed when the leadership ends
         return planner
-
-    def _reasons(self) -> Mapping[str, str]:
-        planner = self._planner()
-        return {} if planner is None else planner.reasons
 
     def _make_xds(self) -> Discovery:
         from center.xds.service import Discovery  # it loads asyncio, which takes memory

@@ -76,6 +76,11 @@ class Assigned:
             found[self.addresses[owner]].append(slot)
         return found
 
+    def count_by_owner(self) -> Counter[str]:
+        """Return the number of slots of each server that has any."""
+        seats = struct.unpack(f"<{len(self.owners) // 2}H", self.owners)
+        return Counter(map(self.addresses.__getitem__, seats))
+
 
 @dataclass(frozen=True, slots=True)
 class Loan:

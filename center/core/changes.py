@@ -10,6 +10,7 @@ from center.core.layered import LayeredMap
 from center.core.map_state import MapState
 from center.core.record import Stamp
 from libevrpc.balancing.tags import without_ownership
+from libevrpc.cluster.ownership import claims_in, grants_in
 
 VERSIONS_KEPT = 4096
 """A map that is this many versions old is not compared any more. A leader makes at most 50 maps a
@@ -130,11 +131,14 @@ def _differences(old: MapState, new: MapState) -> Iterator[tuple[str, _Level]]:
         was, row = old.rows.get(address), new.rows.get(address)
         if was is None or row is None or was == row:
             continue  # a server that comes or goes has changed its tables
-        if was.state is not row.state:
+        has_new_tags = was.tags != row.tags
+        if has_new_tags:  # A hand-over does not concern the other services of its servers.
+            changed = {*was.tags} ^ {*row.tags}
+            for service in {*grants_in(changed), *claims_in(changed)}.intersection(row.services):
+                yield service, _Level.WEIGHTS
+            has_new_tags = without_ownership(was.tags) != without_ownership(row.tags)
+        if has_new_tags or was.state is not row.state:
             level = _Level.SERVERS
-        elif was.tags != row.tags:
-            is_hand_over = without_ownership(was.tags) == without_ownership(row.tags)
-            level = _Level.WEIGHTS if is_hand_over else _Level.SERVERS
         else:
             level = _Level.FIGURES if was.weight == row.weight else _Level.WEIGHTS
         for service in row.services:

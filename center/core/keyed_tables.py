@@ -1,28 +1,43 @@
 """Plan the tables of services with a declared key, and the grants of their servers.
 
 Such a service has a table of its own, with KEY_SLOTS slots. Each move saves and loads state, so
-slots follow only the configured weights and the slow start, never errors or speed. A server that
-is drained or gives up its slots loses all of them in one map, and gets the same ones back.
-`libevrpc/cluster/ownership.py` has the rules of the hand-over.
+slots follow the configured weights, the slow start and a lasting uneven load (`key_loads.py`), but
+never errors. A server that is drained or gives up its slots loses all of them in one map. It or its
+successor gets the same ones back (`succession.py`). `libevrpc/cluster/ownership.py` has the rules
+of the hand-over.
 """
 
 from __future__ import annotations
 
 import struct
-from collections import defaultdict
-from collections.abc import Callable, Mapping
-from dataclasses import replace
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain
 
 from center.core.assignment import Assigned, AssignmentPolicy, assign
 from center.core.events import PlanRequest
-from center.core.loans import Loans, updated_loans, without_repaid
+from center.core.key_loads import LoadWatch
+from center.core.loans import updated_loans, without_repaid
 from center.core.map_patch import Table
 from center.core.map_state import MapState
+from center.core.move_log import MoveLog
+from center.core.succession import Succession
 from center.core.weights import REST_MIN, ServerWeight, Weights
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.balancing.tags import has_ownership, without_ownership
 from libevrpc.cluster.clustermap import ServerEntry, ServerState
-from libevrpc.cluster.ownership import Claim, Grant, claims_in, grants_in, next_grants, next_stamp
+from libevrpc.cluster.ownership import (
+    USUAL_FACTOR,
+    Claim,
+    Grant,
+    claims_in,
+    grants_in,
+    next_grants,
+    next_stamp,
+)
+from libevrpc.cluster.slot_loads import SlotLoads
 
 __all__ = ["KeyedTables"]
 
@@ -31,24 +46,47 @@ _ONLY_UNOWNED = AssignmentPolicy(moved_share_max=0.0)
 _OWNERS = struct.Struct(f"<{KEY_SLOTS}H")
 
 
+@dataclass(slots=True)
+class _Service:
+    """What the leader remembers of one service.
+
+    Attributes:
+        settled: the table that matches these weights.
+        factors: of the last plan; see `Grant.factor`.
+    """
+
+    loads: LoadWatch = field(default_factory=LoadWatch)
+    succession: Succession = field(default_factory=Succession)
+    settled: tuple[Table, dict[str, float]] | None = None
+    factors: dict[str, int] = field(default_factory=dict)
+
+
 class KeyedTables:
     """The part of a `SlotPlanner` for the services that a server has claimed.
 
     Args:
         unix_us: returns the wall clock in microseconds.
+        loads_of: returns the newest loads of a service at an address, or None.
 
     Attributes:
         claims: by service and address.
+        log: the recent moves.
     """
 
-    def __init__(self, weights: Weights, unix_us: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        weights: Weights,
+        unix_us: Callable[[], int],
+        loads_of: Callable[[str, str], SlotLoads | None],
+    ) -> None:
         self.claims: dict[str, dict[str, Claim]] = {}
+        self.log = MoveLog()
         self._weights = weights
         self._unix_us = unix_us
+        self._loads_of = loads_of
         self._claimed: dict[str, list[str]] = {}  # the services of each server
         self._unreported: set[str] = set()
-        self._loans: dict[str, Loans] = {}
-        self._settled: dict[str, tuple[Table, dict[str, float]]] = {}  # with the weights for it
+        self._services: dict[str, _Service] = {}
         self._stamp = 0  # the highest of all services, so it outlasts the last server of one
 
     def take_claims(self, previous: MapState, request: PlanRequest) -> PlanRequest:
@@ -77,74 +115,181 @@ class KeyedTables:
             self._unreported.update(plain.keys() & request.unreported)
         return replace(request, changes={**request.changes, **plain}) if plain else request
 
-    def plan(self, previous: MapState, service: str) -> tuple[Table, dict[str, Grant], bool]:
+    def watch(self, due: set[str]) -> Iterator[float]:
+        """Read the loads, and add the services whose slots may move to `due`; yield the work."""
+        for name, service in list(self._services.items()):
+            if service.settled is not None and self._weights.now_s >= service.loads.look_s:
+                known = self._weights.servers_of(name)
+                servers = {each: known[each] for each in service.settled[1] if each in known}
+                alone = [each for each in servers if not service.factors[each]]
+                service.loads.look(
+                    servers, alone, partial(self._loads_of, name), self._weights.now_s
+                )
+                if service.loads.over:
+                    due.add(name)
+                yield float(len(servers))
+
+    def plan(self, previous: MapState, name: str) -> tuple[Table, dict[str, Grant], bool]:
         """Return the next table of a service, its grants, and whether they stay as they are."""
-        old = previous.tables.get(service)
+        service = self._services.get(name) or self._services.setdefault(name, _Service())
+        old = previous.tables.get(name)
         if old is not None and len(old.owners) > _OWNERS.size:  # from before the key was declared
             old = None
         rows = map(previous.rows.__getitem__, old.members if old else ())
-        before = {row.address: grant for row in rows if (grant := grants_in(row.tags).get(service))}
+        before = {row.address: grant for row in rows if (grant := grants_in(row.tags).get(name))}
         self._stamp = next_stamp(self._stamp, self._unix_us())
-        table, is_settled = self._table(
-            old, service, _has_unseen_hold(before, self.claims[service])
-        )
+        service.factors = {address: grant.factor for address, grant in before.items()}
+        table, is_settled = self._table(old, name, before)
+        reasons: Mapping[str, str] = {}
+        if service.loads.over and service.settled and not any(e.held for e in before.values()):
+            table, reasons = self._evened(table, service)
         moves = _moves(old, table) if old is not None and before and old is not table else {}
-        return table, next_grants(before, self.claims[service], moves, self._stamp), is_settled
+        if moves:
+            service.loads.restart(chain(*moves), self._weights.now_s)
+            self.log.add(name, moves, partial(self._reason, name, reasons), self._weights.now_s)
+        grants = next_grants(before, self.claims[name], moves, self._stamp)
+        for address, grant in grants.items():
+            grants[address] = replace(grant, factor=service.factors[address])
+        return table, grants, is_settled and not moves
 
     def forget_unclaimed(self) -> set[str]:
         """Drop what is kept for the services that have lost their last claim, and return them."""
-        unclaimed = self._loans.keys() - self.claims.keys()
-        for service in unclaimed:
-            del self._loans[service]
-            self._settled.pop(service, None)
+        unclaimed = self._services.keys() - self.claims.keys()
+        for name in unclaimed:
+            del self._services[name]
         return unclaimed
 
-    def _table(self, old: Table | None, service: str, pauses: bool) -> tuple[Table, bool]:
-        """Return the next table, and whether it matches the final weights."""
-        servers, claims = self._weights.servers_of(service), self.claims[service]
+    def _table(
+        self, old: Table | None, name: str, grants: Mapping[str, Grant]
+    ) -> tuple[Table, bool]:
+        """Return the next table by the weights, and whether it matches the final ones."""
+        service, claims = self._services[name], self.claims[name]
+        servers, succession = self._weights.servers_of(name), service.succession
         members = tuple(sorted(servers))
         wanting = [servers[each] for each in members if each in claims and claims[each].wanted]
         up = [each for each in wanting if each.entry.state is ServerState.UP]
-        drained = [each for each in wanting if each.entry.state is ServerState.DRAINING]
+        active = up or [each for each in wanting if each.entry.state is ServerState.DRAINING]
         suspects = [
             each.entry.address for each in wanting if each.entry.state is ServerState.SUSPECT
         ]
-        weights = self._weights_of(up or drained) | dict.fromkeys(suspects, 0.0)
+        before = None if old is None else Assigned(old.members, old.owners)
+        if before is not None and grants:
+            staying = {*suspects, *(each.entry.address for each in active)} or members
+            joining = sorted(filter(self._weights.has_joined_lately, up), key=lambda e: e.joined_s)
+            before = succession.apply(
+                before,
+                service.factors,
+                staying,
+                [each.entry.address for each in joining],
+                [each for each, grant in grants.items() if grant.wanted and each not in servers],
+                self._weights.now_s,
+            )
+        _complete_factors(service.factors, active, claims)
+        starting = {
+            each.entry.address
+            for each in up
+            if self._weights.is_starting(each) and each.entry.address not in succession.at_once
+        }
+        weights = self._weights_of(active, starting, service.factors) | dict.fromkeys(suspects, 0.0)
         # A suspect could not hand over its slots, and a new leader lacks the configured weights.
-        waits = pauses or bool(suspects) or not up or not self._unreported.isdisjoint(members)
-        starting = {each.entry.address for each in up if self._weights.is_starting(each)}
-        is_steady = not (waits or starting) and self._settled.get(service) == (old, weights)
+        is_known = self._unreported.isdisjoint(members)
+        waits = _has_unseen_hold(grants, claims) or bool(suspects) or not up or not is_known
+        is_steady = not (waits or starting) and service.settled == (old, weights)
         if old is not None and old.members == members and is_steady:
             return old, True
+        service.settled, service.loads.over = None, []
         weights = weights or dict.fromkeys(members, 1.0)  # nobody can take the slots
-        before = None if old is None else Assigned(old.members, old.owners)
-        loans = self._loans.get(service, {})
+        loans = succession.loans
         if before is not None:
             loans = updated_loans(loans, before, weights, (), starting)
         policy = _ONLY_UNOWNED if waits else _AT_ONCE
         after = assign(before, weights, policy, loans=loans, slots=KEY_SLOTS)
-        self._loans[service] = left = without_repaid(loans) if after.repaid else loans
+        succession.loans = left = without_repaid(loans) if after.repaid else loans
         seat_of = {address: seat for seat, address in enumerate(members)}
         seats = [seat_of[address] for address in after.addresses]
         owners = _OWNERS.pack(*map(seats.__getitem__, _OWNERS.unpack(after.owners)))
-        table = Table((service,), members, owners)
+        table = Table((name,), members, owners)
         if old is None or table != old or starting or len(left) < len(loans):
-            self._settled.pop(service, None)
             return table, False
         if not waits:
-            self._settled[service] = old, weights
-        return old, self._unreported.isdisjoint(members)
+            service.settled = old, weights
+        return old, is_known
 
-    def _weights_of(self, servers: list[ServerWeight]) -> dict[str, float]:
-        """Return the configured weights during the slow start, and those that give the shares."""
-        weights = {
-            each.entry.address: self._weights.configured_now(each)
-            for each in servers
-            if not each.share
-        }
+    def _weights_of(
+        self, servers: list[ServerWeight], starting: Collection[str], factors: Mapping[str, int]
+    ) -> dict[str, float]:
+        """Return the weights that give each server its number of slots."""
+        weights = {}
+        for each in servers:
+            address = each.entry.address
+            ramp = self._weights.ramp_of_slots(each) if address in starting else 1.0
+            if not each.share:
+                weights[address] = each.rating.configured * ramp * factors[address] / USUAL_FACTOR
         shares = {each.entry.address: each.share for each in servers if each.share}
         whole = (sum(weights.values()) or 1.0) / max(1.0 - sum(shares.values()), REST_MIN)
-        return weights | {address: share * whole for address, share in shares.items()}
+        weights |= {address: share * whole for address, share in shares.items()}
+        alone = [address for address in weights if not factors[address]]
+        one_slot = sum(weights.values()) / max(1, KEY_SLOTS - len(alone))
+        return weights | dict.fromkeys(alone, one_slot)
+
+    def _evened(self, table: Table, service: _Service) -> tuple[Table, dict[str, str]]:
+        """Return the table after the moves that the load calls for, and why each server gives."""
+        assert service.settled is not None
+        known, weights = self._weights.known, service.settled[1]
+        owned = Assigned(table.members, table.owners).slots_by_owner()
+        moves, ratios = service.loads.moves(owned, self._weights.now_s)
+        if not moves:
+            return table, {}
+        seat_of = {address: seat for seat, address in enumerate(table.members)}
+        owners = list(_OWNERS.unpack(table.owners))
+        for move in moves:
+            owners[move.slot] = seat_of[move.taker]
+        counts = Counter(owners)
+        per_slot = USUAL_FACTOR * sum(weights.values()) / KEY_SLOTS
+        for address in ratios:
+            count = counts[seat_of[address]]
+            factor = round(count * per_slot / known[address].rating.configured)
+            service.factors[address] = 0 if count == 1 else max(1, factor)
+        reasons = {
+            address: f"{address} had {ratio:.2f} times its share of the load"
+            + ("" if service.factors[address] else f", and keeps only slot {owners.index(seat)}")
+            for address, ratio in ratios.items()
+            for seat in [seat_of[address]]
+        }
+        service.settled = None
+        return replace(table, owners=_OWNERS.pack(*owners)), reasons
+
+    def _reason(self, name: str, of_load: Mapping[str, str], giver: str, taker: str) -> str:
+        """Return why slots move from one server to another."""
+        servers, claim = self._weights.servers_of(name), self.claims[name].get(giver)
+        predecessor = self._services[name].succession.predecessors.get(taker)
+        if giver in of_load:
+            return of_load[giver]
+        if giver != predecessor:
+            if claim is None:
+                return f"{giver} has left"
+            if not claim.wanted:
+                return f"{giver} stops, or is not ready"
+            if servers[giver].entry.state is ServerState.DRAINING:
+                return f"{giver} is drained"
+        if predecessor not in (None, taker):
+            return f"{taker} replaces {predecessor}"
+        if self._weights.has_joined_lately(servers[taker]):
+            return f"{taker} has {'returned' if predecessor else 'joined'}"
+        return "a server has resumed, or a weight has changed"
+
+
+def _complete_factors(
+    factors: dict[str, int], active: list[ServerWeight], claimants: Iterable[str]
+) -> None:
+    """Give the mean factor to new servers, and to those whose slots do not follow the load."""
+    adapting = [each for each in active if each.adapts and each.entry.address in factors]
+    slots = sum(each.rating.configured * factors[each.entry.address] for each in adapting)
+    weight = sum(each.rating.configured for each in adapting)
+    mean = round(slots / (weight or 1.0)) or USUAL_FACTOR
+    for address in claimants:
+        factors.setdefault(address, mean)
+    factors.update((each.entry.address, mean) for each in active if not each.adapts)
 
 
 def _has_unseen_hold(grants: Mapping[str, Grant], claims: Mapping[str, Claim]) -> bool:

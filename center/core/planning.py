@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 
@@ -12,11 +12,13 @@ from center.core.keyed_tables import KeyedTables
 from center.core.map_patch import MapPatch, Table
 from center.core.map_state import MapState
 from center.core.members import LOAD_BAND, WEIGHT_MIN
+from center.core.move_log import LoggedMove
 from center.core.tables import TablePlanner
 from center.core.weights import USUAL_WEIGHTS, ServerWeight, WeightPolicy, Weights
 from libevrpc.balancing.tags import has_ownership, without_ownership
 from libevrpc.cluster.clustermap import ServerEntry, ServerState
 from libevrpc.cluster.ownership import Grant, grants_in
+from libevrpc.cluster.slot_loads import SlotLoads
 from libevrpc.cluster.usage import Usage
 
 __all__ = ["STEP_WORK", "SlotPlanner"]
@@ -40,6 +42,7 @@ class SlotPlanner:
     Args:
         usage_of: returns the newest report of the server at an address, or None.
         unix_us: returns the wall clock in microseconds, for the fences of keys.
+        loads_of: returns the newest loads of the slots of a service at an address, or None.
     """
 
     def __init__(
@@ -49,9 +52,10 @@ class SlotPlanner:
         weights: WeightPolicy = USUAL_WEIGHTS,
         usage_of: Callable[[str], Usage | None] = lambda address: None,
         unix_us: Callable[[], int] = int,
+        loads_of: Callable[[str, str], SlotLoads | None] = lambda service, address: None,
     ) -> None:
         self._weights = Weights(weights, usage_of)
-        self._keyed = KeyedTables(self._weights, unix_us)
+        self._keyed = KeyedTables(self._weights, unix_us, loads_of)
         self._tables = TablePlanner(self._weights, kind, policy, self._keyed.claims)
         self._round: Iterator[float] | None = None
         self._in_turn: set[str] = set()  # the services that the round has chosen for this step
@@ -69,6 +73,11 @@ class SlotPlanner:
     def reasons(self) -> Mapping[str, str]:
         """By address, why a weight is not the configured one. Any thread may read it."""
         return self._weights.reasons
+
+    @property
+    def moves(self) -> Sequence[LoggedMove]:
+        """The recent moves of the slots of declared keys. Any thread may read them."""
+        return self._keyed.log.entries
 
     def plan(self, previous: MapState, request: PlanRequest) -> MapPatch:
         """Return the changes to `previous` (see `Planner`)."""
@@ -93,7 +102,9 @@ class SlotPlanner:
     def _step(self) -> None:
         if self._round is None:
             self._had_turn.clear()
-            self._round = _round(self._weights, self._tables, self._had_turn, self._in_turn)
+            self._round = _round(
+                self._weights, self._tables, self._keyed, self._had_turn, self._in_turn
+            )
         done = 0.0
         for work in self._round:
             done += work
@@ -166,7 +177,11 @@ class SlotPlanner:
 
 
 def _round(
-    weights: Weights, tables: TablePlanner, had_turn: set[str], in_turn: set[str]
+    weights: Weights,
+    tables: TablePlanner,
+    keyed: KeyedTables,
+    had_turn: set[str],
+    in_turn: set[str],
 ) -> Iterator[float]:
     """Adjust the weights, then add the unsettled services to `in_turn`; yield the work.
 
@@ -175,6 +190,7 @@ def _round(
     groups = yield from weights.rate()
     flagged = yield from weights.explain()
     tables.unsettled |= flagged
+    yield from keyed.watch(tables.unsettled)
     for group in groups:
         weights.publish(group)
         yield TABLE_WORK

@@ -10,7 +10,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Mapping
 from dataclasses import dataclass, field
-from statistics import median_high
+from statistics import fmean, median_high
 
 from center.core.costs import CALM_LOAD, Rating, rate_group
 from center.core.events import PlanRequest
@@ -27,6 +27,11 @@ REST_MIN = 0.01
 """Share of the weight that is left to the other servers where shares add up to 100 % or more."""
 UNIT = 1 << 40
 """Sums of weights count in 1 / UNIT, since running sums of floats would drift."""
+CROWDED_LOAD = 0.85
+"""A slow start ends if the older servers have this load. It takes seconds to show, so it is less
+than FULL_LOAD."""
+SLOTS_WAIT = 1 / 3
+"""The part of its slow start in which a server gets no slots of a declared key."""
 RATING_WORK, REASON_WORK = 0.5, 0.2
 """The work to rate a server and to explain its weight, where reading its report is 1."""
 
@@ -156,15 +161,18 @@ class Weights:
         """Return whether a server is in its slow start."""
         return self.now_s - known.since_s < self._policy.slow_start_s
 
-    def configured_now(self, known: ServerWeight) -> float:
-        """Return the configured weight of a server, reduced only by its slow start.
+    def has_joined_lately(self, known: ServerWeight) -> bool:
+        """Return whether a server has joined within about the time of a slow start."""
+        return self.now_s - known.joined_s < self._policy.slow_start_s + self._policy.together_s
 
+    def ramp_of_slots(self, known: ServerWeight) -> float:
+        """Return the share of its slots of a declared key that a starting server may have.
+
+        It has none at first: if it replaces a server, it should get only the slots of that one.
         It grows once a second. Otherwise the plan that ends a hand-over would begin the next one.
         """
-        if not self.is_starting(known):
-            return known.rating.configured
-        age_s = math.floor(self.now_s - known.since_s)
-        return ramped_weight(known.rating.configured, age_s, self._policy)
+        progress = math.floor(self.now_s - known.since_s) / self._policy.slow_start_s
+        return max(0.0, progress - SLOTS_WAIT) / (1.0 - SLOTS_WAIT)
 
     def is_newcomer(self, known: ServerWeight) -> bool:
         """Return whether a server counts as starting together with one that registers now."""
@@ -190,6 +198,8 @@ class Weights:
             self._add_new(previous, new)
         for entry in serving:
             self._apply_announcement(self.known[entry.address])
+        for services in dict.fromkeys(entry.services for entry in new):
+            self._end_starts_if_needed(self._adapting(list(self._of_smallest(services))))
         self._unreported.difference_update(changes)
         self._unreported.update(request.unreported)
 
@@ -266,6 +276,18 @@ class Weights:
             whole = math.fsum(known.weight for known in successors)
             for known in successors:
                 known.since_s -= self._policy.slow_start_s * weight / whole
+                self._use(known, self._ramped(known))
+
+    def _end_starts_if_needed(self, group: list[ServerWeight]) -> None:
+        """End the slow starts in a group whose older servers have too little room for the calls."""
+        started_s = self.now_s - self._policy.slow_start_s
+        starting = [known for known in group if known.since_s > started_s]
+        if not 0 < len(starting) < len(group):
+            return
+        if fmean(e.rating.evidence.load for e in group if e.since_s <= started_s) >= CROWDED_LOAD:
+            for known in starting:
+                known.since_s = started_s - 1.0  # whatever the rounding
+                known.factor_s = self.now_s  # Its slots follow quickly.
                 self._use(known, self._ramped(known))
 
     def _of_smallest(self, services: tuple[str, ...]) -> Iterable[ServerWeight]:
@@ -370,6 +392,7 @@ class Weights:
         rated = 0
         for group in filter(None, map(self._adapting, groups.values())):
             rated += 1
+            self._end_starts_if_needed(group)
             rate_group([known.rating for known in group], self.now_s)
             if self._is_due(group):
                 due.append(group)

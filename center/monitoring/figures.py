@@ -15,6 +15,7 @@ from center.monitoring.recent import Recent
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.findings import DIGEST_BYTES_MAX
 from libevrpc.cluster.reporting import ReportPolicy
+from libevrpc.cluster.slot_loads import SlotLoads
 from libevrpc.cluster.usage import RecentCalls, Usage
 from libevrpc.encoding.protobufs import DECODE_ERRORS
 from libevrpc.gen.center_pb2 import (
@@ -31,6 +32,8 @@ SPAN_MIN_S, SPAN_MAX_S = 0.001, 600.0
 """A usage that covers a shorter or longer time is no measure of the present load."""
 RECENT_NUMBERS = len(RecentCalls._fields)
 """Of each service in a report's `recent_calls`."""
+SLOT_LOADS_BYTES_MAX = 32 * 1024
+"""Of one report. The most services with a key, with the longest names, take about half of that."""
 _RATE_MAX = 1e9
 """No server has more calls a second. Sums and squares of such rates stay finite."""
 _USUAL_SPAN_S = ReportPolicy().period_s
@@ -86,6 +89,9 @@ class Figures:
             report.ClearField(name)
         if len(report.digest) > DIGEST_BYTES_MAX:
             report.ClearField("digest")
+        loads = report.slot_loads
+        if loads and sum(len(name) + len(loads[name]) for name in loads) > SLOT_LOADS_BYTES_MAX:
+            report.ClearField("slot_loads")
         report.DiscardUnknownFields()
         kept = monotonic_s(), report.SerializeToString()
         with self._keep_lock:
@@ -114,6 +120,11 @@ class Figures:
         if not SPAN_MIN_S <= span_s <= SPAN_MAX_S or faults > errors:
             return None
         return Usage(span_s, load, found.successes, errors, faults)
+
+    def slot_loads_of(self, service: str, address: str) -> SlotLoads | None:
+        """Return the newest loads of a service's slots at a server; None like `usage_of`."""
+        found = self._newest(address)
+        return None if found is None else SlotLoads.decode(found.slot_loads.get(service, b""))
 
     def _newest(self, address: str) -> ReportRequest | None:
         at_s, encoded = self._own.get(address, _NO_REPORT)

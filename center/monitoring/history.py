@@ -14,9 +14,9 @@ from center.core.messages import State
 from center.monitoring.moves import moved_share
 from center.monitoring.pacing import paced
 from center.monitoring.rows import RowChange, changed_rows
-from libevrpc.balancing.tags import share_of, withheld_services
+from libevrpc.balancing.tags import share_of, withheld_services, without_ownership
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.clustermap import ServerState
+from libevrpc.cluster.clustermap import ServerEntry, ServerState
 from libevrpc.net.serial_thread import SerialThread
 
 __all__ = ["History"]
@@ -79,8 +79,8 @@ class History:
         reasons = _reasons(changes, elected=old.epoch != new.epoch)
         why = _first(reasons) if old.cluster_id else ("first map at this center",)
         head = monotonic_s(), *new.stamp, len(new.rows)
+        self._on_servers_changed(changes)
         if why:
-            self._on_servers_changed(changes)
             self._before_balancing = None
             self.maps.appendleft((*head, _first(_moves(old, new)), why))
         elif not any(_moves(old, new)):
@@ -110,11 +110,15 @@ def _reasons(changes: list[RowChange], elected: bool) -> Iterator[str]:
             yield f"{each.address} is {'ready' if each.services else 'not ready'}"
         elif share_of(was.tags) != share_of(each.tags):
             yield f"{each.address} has a share of {share_of(each.tags) * 100:g}%"
-        else:
+        elif _announced(was) != _announced(each):  # else it only takes part in a hand-over
             yield f"{each.address} has other services or tags"
     for address, was, each in changes:
         if was is not None and each is None:
             yield f"{address} {_LEFT[was.state]}"
+
+
+def _announced(row: ServerEntry) -> object:
+    return row.services, without_ownership(row.tags)
 
 
 def _moves(old: MapState, new: MapState) -> Iterator[str]:

@@ -9,10 +9,12 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from center.core.events import NodeStatus
+from center.core.map_state import MapState
 from center.core.messages import State
 from center.monitoring.charts import POINTS
 from center.monitoring.figures import digest_in, recent_calls_in
 from center.monitoring.history import History
+from center.monitoring.keys import key_tables
 from center.monitoring.overview import Overview, Reasons, ServiceSummary
 from center.monitoring.rows import (
     DRAINING,
@@ -32,6 +34,7 @@ from center.serving.served_snapshot import ServedSnapshot
 from libevrpc.balancing.tags import FIXED_WEIGHT, own_tags, share_of
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ServerEntry, ServerState, tags_and_limit
+from libevrpc.cluster.ownership import owners_of
 from libevrpc.cluster.usage import RecentCalls
 from libevrpc.net.addresses import UNIX_PREFIX
 from libevrpc.observe.metrics import Metric, single
@@ -188,7 +191,7 @@ class ClusterView:
             Table(
                 "key_owners",
                 "service slot owner state",
-                self._owners(key),
+                owners_of(self._map.whole(), key.encode()) if key and self._map else [],
                 "Which server owns this key?",
                 links,
                 "key",
@@ -291,19 +294,6 @@ class ClusterView:
         links = {each.address: f"//{each.address}/cluster" for each in status.centers}
         return Table("centers", "address id state trouble", rows, status.waiting, links)
 
-    def _owners(self, key: str) -> list[tuple[Any, ...]]:
-        if not key or self._map is None:
-            return []
-        rows: list[tuple[Any, ...]] = []
-        states = {each.address: each.state.name for each in self._map.servers()}
-        for table in self._map.tables_of(self._map.tables):
-            name = table.services[0]
-            if slots := self._map.part(name).endpoints_of(name).slots:
-                slot = slots.slot_of(key)
-                owner = slots.owner(slot).address
-                rows += [(service, slot, owner, states.get(owner)) for service in table.services]
-        return sorted(rows)
-
     # -- the page of a service ------------------------------------------------------------
 
     def _service_report(self, name: str) -> Report:
@@ -358,6 +348,13 @@ class ClusterView:
                 self._links(servers),
             ),
             self._departed(name),
+            *key_tables(
+                self._map or MapState(),
+                name,
+                self._overview.figures,
+                self._overview.moves(),
+                self._links(servers),
+            ),
         )
         return Report(f"Service {name}", facts, tables, ("name", name))
 

@@ -10,18 +10,21 @@ import math
 import random
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import cycle
 from typing import Any, NamedTuple
 
 from center.core.map_state import MapState
 from center.core.messages import State
+from center.core.planning import SlotPlanner
 from center.monitoring.charts import Charts
 from center.monitoring.departures import Departed, Departures
 from center.monitoring.exchange import ASK_S, Exchange
 from center.monitoring.figures import EXCHANGE_S, Figures, digest_in, rates_in, recent_calls_in
+from center.monitoring.keys import Holds
 from center.monitoring.pacing import paced
 from center.monitoring.rows import (
     LEFT,
@@ -38,7 +41,7 @@ from center.monitoring.trouble import Trouble, find_trouble
 from center.monitoring.weight_log import WeightLog
 from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import RpcError, ServerController, StatusCode
-from libevrpc.clock import monotonic_s
+from libevrpc.clock import boottime_s, monotonic_s
 from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.gen import center_pb2
 from libevrpc.net.serial_thread import SerialThread
@@ -90,15 +93,16 @@ class ServiceSummary:
 
 
 class Survey(NamedTuple):
-    """All services at one moment, and the servers that send a digest."""
+    """All services at one moment, the servers that send a digest, and the slots without one."""
 
     services: dict[str, ServiceSummary]
     digests: list[Digested]
+    unserved: Callable[[], Iterable[Trouble]] = tuple
 
     def trouble(self) -> list[Trouble]:
         """Return what is wrong."""
         down = [name for name, each in self.services.items() if each.state in (SUSPECT, LOST)]
-        return find_trouble(self.digests, down)
+        return find_trouble(self.digests, down, self.unserved())
 
     def add_server(self, entry: ServerEntry, report: center_pb2.ReportRequest | None) -> None:
         """Add a server of the map, with its newest figures."""
@@ -135,7 +139,7 @@ class Overview:
         snapshot: returns the current snapshot.
         figures: of the servers.
         others, credentials, tls_optional: see `Exchange`.
-        reasons: returns `SlotPlanner.reasons` while this center leads.
+        planner: returns that of this center while it leads.
     """
 
     def __init__(
@@ -145,14 +149,15 @@ class Overview:
         others: Mapping[int, str],
         credentials: Mapping[str, Any],
         tls_optional: bool = False,
-        reasons: Callable[[], Mapping[str, str]] = dict,
+        planner: Callable[[], SlotPlanner | None] = lambda: None,
     ) -> None:
         self.figures = figures
         self.departures = Departures()
         self.charts = Charts()
         self._snapshot = snapshot
         self._exchange = Exchange(others, credentials, tls_optional)
-        self._own_reasons = reasons
+        self._planner = planner
+        self._holds = Holds()
         self._weight_log = WeightLog()
         self._of_leader = 0, center_pb2.FiguresResponse()  # its id and its last answer
         self._asked_s = -math.inf
@@ -184,13 +189,32 @@ class Overview:
         is_current = center == snapshot.leader and center not in self.missing
         return _reasons_in(answer) if is_current else _NOT_FETCHED
 
-    def note_departures(self, changes: Iterable[RowChange]) -> None:
+    def moves(self) -> Sequence[center_pb2.SlotMove]:
+        """Return the recent moves of slots by the current leader, as far as they are known here."""
+        center, answer = self._of_leader
+        return answer.moves if center and center == self._snapshot().leader else self._own_moves()
+
+    def _own_reasons(self) -> Mapping[str, str]:
+        planner = self._planner()
+        return {} if planner is None else planner.reasons
+
+    def _own_moves(self) -> list[center_pb2.SlotMove]:
+        planner, now_s = self._planner(), boottime_s()  # the clock of the node
+        return [
+            center_pb2.SlotMove(
+                service=service, reason=why, age_s=now_s - at_s, slots=n, givers=old, takers=new
+            )
+            for service, why, at_s, n, old, new in (() if planner is None else planner.moves)
+        ]
+
+    def note_changes(self, changes: Sequence[RowChange]) -> None:
         """Take the changes between two maps that have followed each other here."""
+        self._holds.note(changes, monotonic_s())
         self.departures.note(changes, monotonic_s())
 
     def survey(self, served: MapState | None) -> Survey:
         """Return the services of a map, and those that have lost their servers."""
-        found = Survey({}, [])
+        found = Survey({}, [], partial(self._holds.trouble, served or MapState(), monotonic_s()))
         for entry in paced(served.rows.copy().values()) if served is not None else ():
             found.add_server(entry, self.figures.of(entry.address))
         for (service, _), departed in paced(self.departures.copy().items()):
@@ -233,6 +257,7 @@ class Overview:
         answer.reasons.SetInParent()
         answer.reasons.addresses.extend(reasons.keys())
         answer.reasons.texts.extend(reasons.values())
+        answer.moves.extend(self._own_moves())
         now_s = monotonic_s()
         for address, at_s in paced(self.figures.goodbyes(now_s - within_s).items()):
             answer.departed.add(address=address, stopped=True, age_s=now_s - at_s)

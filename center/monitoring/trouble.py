@@ -50,11 +50,14 @@ class _Found(NamedTuple):
     finding: Finding
 
 
-def find_trouble(servers: Sequence[Digested], down: Iterable[str]) -> list[Trouble]:
+def find_trouble(
+    servers: Sequence[Digested], down: Iterable[str], unserved: Iterable[Trouble] = ()
+) -> list[Trouble]:
     """Return the trouble of a cluster whose services `down` have lost all servers; causes first."""
     text = "Its servers have crashed or no longer report."
     rows = [Trouble(name, "", Kind.DOWN, text, service_url(name)) for name in down]
-    return _Cluster(servers).explain(rows)
+    named = {row.service for row in rows}
+    return _Cluster(servers).explain(rows + [row for row in unserved if row.service not in named])
 
 
 class _Cluster:

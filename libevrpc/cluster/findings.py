@@ -19,6 +19,8 @@ class Kind(StrEnum):
 
     STUCK = "stuck"
     DOWN = "down"
+    UNSERVED = "unserved keys"
+    """A server has slots of a declared key that it neither serves nor hands over."""
     FAILING = "failing"
     REFUSED = "refused"
     """Another service refuses the arguments, token or method names of this server's calls."""

@@ -27,13 +27,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from libevrpc.balancing.slots import KEY_SLOTS
+from libevrpc.balancing.slots import KEY_SLOTS, SlotTable
 from libevrpc.balancing.tags import CLAIM, GRANT
 from libevrpc.cluster.clustermap import ClusterMap
 
 _NUMBER, _SLOTS = "([0-9]{1,18})", "([A-Za-z0-9+/]{0,684}={0,2})"
+_FACTOR = f"(?:/{_NUMBER})?"
 _CLAIM = re.compile(f"{CLAIM}(\\w+):([01]):{_NUMBER}:{_SLOTS}:(.+)")
-_GRANT = re.compile(f"{GRANT}(\\w+):([01]):{_NUMBER}:{_NUMBER}:{_NUMBER}:{_SLOTS}:(.+)")
+_GRANT = re.compile(f"{GRANT}(\\w+):([01]):{_NUMBER}:{_NUMBER}:{_NUMBER}{_FACTOR}:{_SLOTS}:(.+)")
+
+USUAL_FACTOR = 1_000_000
+"""The `Grant.factor` of all servers until the load has moved slots."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +71,8 @@ class Grant:
         fence: the stamp of the last map that has given it slots.
         hold: the stamp of the last map that has added to `held`.
         held: the slots of which it is the holder.
+        factor: its number of slots is in proportion to its weight times this. With 0, it has one
+            slot to itself. So a new leader keeps what the last one has moved for the load.
     """
 
     session: str
@@ -75,10 +81,13 @@ class Grant:
     fence: int
     hold: int = 0
     held: int = 0
+    factor: int = USUAL_FACTOR
 
     def tag(self, service: str) -> str:
         """Return the tag for the server's row."""
         numbers = f"{self.wanted:d}:{self.joined}:{self.fence}:{self.hold}"
+        if self.factor != USUAL_FACTOR:
+            numbers += f"/{self.factor}"
         return f"{GRANT}{self.session}:{numbers}:{_text_of(self.held)}:{service}"
 
 
@@ -95,7 +104,8 @@ def grants_in(tags: Iterable[str]) -> dict[str, Grant]:
     grants = {}
     for each in filter(None, map(_GRANT.fullmatch, tags)):
         joined, fence, hold = map(int, each.group(3, 4, 5))
-        grants[each[7]] = Grant(each[1], each[2] == "1", joined, fence, hold, _slots_of(each[6]))
+        held, factor = _slots_of(each[7]), int(each[6] or USUAL_FACTOR)
+        grants[each[8]] = Grant(each[1], each[2] == "1", joined, fence, hold, held, factor)
     return grants
 
 
@@ -115,6 +125,26 @@ def _slots_of(text: str) -> int:
 def slots_in(slots: int) -> Iterator[int]:
     """Yield the numbers of a set of slots."""
     return (slot for slot, bit in enumerate(f"{slots:b}"[::-1]) if bit == "1")
+
+
+class KeyOwner(NamedTuple):
+    """The server that a map names for a key, and its state. For operators."""
+
+    service: str
+    slot: int
+    owner: str
+    state: str
+
+
+def owners_of(cluster: ClusterMap, key: bytes) -> list[KeyOwner]:
+    """Return the owner of a key in each service of a map, with or without a declared key."""
+    owners = []
+    for table in cluster.tables:
+        if rows := [cluster.servers[each] for each in table.members]:
+            slots = SlotTable(rows, table.owners)
+            slot, row = slots.slot_of(key), slots.owner_of(key)
+            owners += [KeyOwner(each, slot, row.address, row.state.name) for each in table.services]
+    return sorted(owners)
 
 
 # -- the leader ---------------------------------------------------------------------------------
@@ -226,9 +256,9 @@ class Owner:
         return Claim(self._session, self._wanted, self.grant.hold, self.closing)
 
     @property
-    def is_serving(self) -> bool:
-        """Whether the server serves any slot."""
-        return bool(self._served)
+    def served_count(self) -> int:
+        """How many slots the server serves."""
+        return self._served.bit_count()
 
     def want(self, wanted: bool) -> Change:
         """Ask for slots, or give them up. They are served until the leader has taken note."""

@@ -39,7 +39,14 @@ class PlacesResponse(_message.Message):
     def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReportRequest(_message.Message):
-    __slots__ = ("address", "services", "load", "weight", "tags", "draining", "session", "cpu", "memory_bytes", "in_flight", "qps", "connections", "cluster_id", "epoch", "version", "host_load", "service_rates", "span_s", "successes", "errors", "faults", "waiting", "recent_calls", "unfinished", "digest")
+    __slots__ = ("address", "services", "load", "weight", "tags", "draining", "session", "cpu", "memory_bytes", "in_flight", "qps", "connections", "cluster_id", "epoch", "version", "host_load", "service_rates", "span_s", "successes", "errors", "faults", "waiting", "recent_calls", "unfinished", "digest", "slot_loads")
+    class SlotLoadsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     SERVICES_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
@@ -65,6 +72,7 @@ class ReportRequest(_message.Message):
     RECENT_CALLS_FIELD_NUMBER: _ClassVar[int]
     UNFINISHED_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
+    SLOT_LOADS_FIELD_NUMBER: _ClassVar[int]
     address: str
     services: _containers.RepeatedScalarFieldContainer[str]
     load: float
@@ -90,7 +98,8 @@ class ReportRequest(_message.Message):
     recent_calls: _containers.RepeatedScalarFieldContainer[int]
     unfinished: int
     digest: bytes
-    def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ..., span_s: _Optional[float] = ..., successes: _Optional[int] = ..., errors: _Optional[int] = ..., faults: _Optional[int] = ..., waiting: _Optional[int] = ..., recent_calls: _Optional[_Iterable[int]] = ..., unfinished: _Optional[int] = ..., digest: _Optional[bytes] = ...) -> None: ...
+    slot_loads: _containers.ScalarMap[str, bytes]
+    def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ..., span_s: _Optional[float] = ..., successes: _Optional[int] = ..., errors: _Optional[int] = ..., faults: _Optional[int] = ..., waiting: _Optional[int] = ..., recent_calls: _Optional[_Iterable[int]] = ..., unfinished: _Optional[int] = ..., digest: _Optional[bytes] = ..., slot_loads: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Digest(_message.Message):
     __slots__ = ("span_s", "faults", "dependencies", "findings", "slow", "quick")
@@ -366,20 +375,38 @@ class FiguresRequest(_message.Message):
     def __init__(self, departed_within_s: _Optional[float] = ...) -> None: ...
 
 class FiguresResponse(_message.Message):
-    __slots__ = ("addresses", "ages_s", "reports", "departed", "reasons", "sums")
+    __slots__ = ("addresses", "ages_s", "reports", "departed", "reasons", "sums", "moves")
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     AGES_S_FIELD_NUMBER: _ClassVar[int]
     REPORTS_FIELD_NUMBER: _ClassVar[int]
     DEPARTED_FIELD_NUMBER: _ClassVar[int]
     REASONS_FIELD_NUMBER: _ClassVar[int]
     SUMS_FIELD_NUMBER: _ClassVar[int]
+    MOVES_FIELD_NUMBER: _ClassVar[int]
     addresses: _containers.RepeatedScalarFieldContainer[str]
     ages_s: _containers.RepeatedScalarFieldContainer[float]
     reports: _containers.RepeatedScalarFieldContainer[bytes]
     departed: _containers.RepeatedCompositeFieldContainer[DepartedServer]
     reasons: WeightReasons
     sums: ServiceSums
-    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ages_s: _Optional[_Iterable[float]] = ..., reports: _Optional[_Iterable[bytes]] = ..., departed: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ..., reasons: _Optional[_Union[WeightReasons, _Mapping]] = ..., sums: _Optional[_Union[ServiceSums, _Mapping]] = ...) -> None: ...
+    moves: _containers.RepeatedCompositeFieldContainer[SlotMove]
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ages_s: _Optional[_Iterable[float]] = ..., reports: _Optional[_Iterable[bytes]] = ..., departed: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ..., reasons: _Optional[_Union[WeightReasons, _Mapping]] = ..., sums: _Optional[_Union[ServiceSums, _Mapping]] = ..., moves: _Optional[_Iterable[_Union[SlotMove, _Mapping]]] = ...) -> None: ...
+
+class SlotMove(_message.Message):
+    __slots__ = ("service", "reason", "age_s", "slots", "givers", "takers")
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    AGE_S_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    GIVERS_FIELD_NUMBER: _ClassVar[int]
+    TAKERS_FIELD_NUMBER: _ClassVar[int]
+    service: str
+    reason: str
+    age_s: float
+    slots: int
+    givers: _containers.RepeatedScalarFieldContainer[str]
+    takers: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, service: _Optional[str] = ..., reason: _Optional[str] = ..., age_s: _Optional[float] = ..., slots: _Optional[int] = ..., givers: _Optional[_Iterable[str]] = ..., takers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ServiceSums(_message.Message):
     __slots__ = ("services", "servers", "calls_per_s", "errors_per_s")

@@ -157,13 +157,15 @@ class PageRequest:
     """A request for a page that takes long to make; no call.
 
     Attributes:
-        start: takes a function, and the port or path of the connection's own end. It calls the
-            function with the page, on any thread.
+        start: takes a function, the port or path of the connection's own end, and whether the
+            reader is an admin. It calls the function with the page, on any thread.
         answer: a step of the engine that takes the page.
+        token: the one that the reader has sent.
     """
 
-    start: Callable[[Callable[[Any], object], int | str], object]
+    start: Callable[[Callable[[Any], object], int | str, bool], object]
     answer: Callable[[Any], object]
+    token: bytes | None = None
 
 
 # -- streams --------------------------------------------------------------------------------

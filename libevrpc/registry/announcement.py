@@ -11,6 +11,7 @@ from libevrpc.cluster.usage import RecentCalls, Usage
 if TYPE_CHECKING:
     from libevrpc.cluster.clustermap import ClusterMap
     from libevrpc.cluster.ownership import Claim
+    from libevrpc.cluster.slot_loads import SlotLoads
 
 
 class SlotOwner(Protocol):
@@ -25,6 +26,9 @@ class SlotOwner(Protocol):
 
     def claim(self) -> Claim | None:
         """Return what to report."""
+
+    def loads(self) -> SlotLoads:
+        """Return the load to report."""
 
     def want(self, wanted: bool) -> None:
         """Ask for slots, or give them up."""

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     import ssl
 
     from libevrpc.net.tls import ServerTls
+    from libevrpc.protocols.http.report import Table
 
 _TOKENS = "list of tokens, with any that you have removed,"
 """What the warning about an invalid token file names as still in use."""
@@ -107,9 +108,9 @@ class ServerParts:
             settings, self.state, self.policy, hooks, self.threads, self.membership
         )
         self.own_pages = OwnPages(
-            settings, self._read_for_pages, lambda: self.services.offers, watch
+            settings, self._read_for_pages, lambda: self.services.offers, watch, self._key_tables
         )
-        self.own_pages.pages._metrics_.append(self._tls_metrics)
+        self.own_pages.pages._metrics_ += self._tls_metrics, self._key_metrics
         with settings.located():
             self.adapters = factories.adapters(settings.wires, self._adapter_context())
         self.lifecycle = Lifecycle(
@@ -130,6 +131,12 @@ class ServerParts:
 
     def _tls_metrics(self) -> Iterable[Metric]:
         return () if self.threads.tls is None else self.threads.tls.metrics()
+
+    def _key_metrics(self) -> Iterable[Metric]:
+        return () if self.services.keys is None else self.services.keys.metrics()
+
+    def _key_tables(self, is_admin: bool) -> Sequence[Table]:
+        return () if self.services.keys is None else self.services.keys.tables(is_admin)
 
     def _services_text(self) -> str:
         return services_text(self.services.offers, self.server.statistics(), self.server.settings)

@@ -1,7 +1,8 @@
 """Measure three centers under a fleet of servers and waiting clients, and etcd under the same.
 
 Usage: python tools/measure/fleet.py [--services N] [--servers N] [--clients N] [--changes N]
-           [--everywhere-clients N] [--seconds S] [--drift S] [--systems center,etcd] [--json]
+           [--everywhere-clients N] [--seconds S] [--drift S] [--keyed N]
+           [--systems center,etcd] [--json]
 
 Each server offers its own service and one that is on every server. It reports, or renews its lease,
 once a second. Each server and each client has its own connection.
@@ -143,7 +144,7 @@ class CenterFleet(Fleet):
     cluster: CenterCluster
 
     def start(self) -> None:
-        self.start_servers(of_centers.Servers, self.given.drift)
+        self.start_servers(of_centers.Servers, self.given.drift, self.services[: self.given.keyed])
         self.start_clients(of_centers.Clients)
 
     def term(self) -> int:
@@ -268,6 +269,7 @@ def main() -> int:
     parser.add_argument(
         "--everywhere-clients", type=int, default=0, help="of the service on every server"
     )
+    parser.add_argument("--keyed", type=int, default=0, help="services that declare a key")
     parser.add_argument("--changes", type=int, default=400, help="starts and stops that are timed")
     parser.add_argument(
         "--seconds", type=float, default=30.0, help="of the warm-up, and of `cores`"

@@ -165,7 +165,7 @@ def test_memory_and_idle_work_level_off_while_names_come_and_go(monkeypatch):
         turn()
         for address in list(served.rows)[::2]:  # the others crash
             view.figures.note_goodbye(address)
-        view.note_departures(changed_rows(served, MapState()))
+        view.note_changes(changed_rows(served, MapState()))
         served = MapState()
         turn()
         entries.append(entries_in(view))

@@ -19,7 +19,7 @@ def lines(caplog, monkeypatch):
     """Give a function that returns what a center logs in a round with these reasons."""
     caplog.set_level(logging.INFO, weight_log.log.name)
     now = SimpleNamespace(has_server=lambda address: address != "gone")
-    center = overview.Overview(lambda: now, Figures(1.0), {}, {}, reasons=lambda: now.reasons)
+    center = overview.Overview(lambda: now, Figures(1.0), {}, {}, planner=lambda: now)
 
     def after(reasons, state=State.LEADING, now_s=0.0):
         now.reasons, now.state = reasons, state

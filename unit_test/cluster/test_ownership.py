@@ -39,6 +39,9 @@ def test_claims_and_grants_survive_their_tags(slots, service):
 def test_the_formats_of_the_tags_stay():
     assert Claim("s", True, 7, 0b101).tag("a.B") == "evrpc-claim=s:1:7:BQ==:a.B"
     assert Grant("s", False, 1, 2, 3, 1 << 8).tag("a.B") == "evrpc-grant=s:0:1:2:3:AAE=:a.B"
+    alone = Grant("s", True, 1, 2, 3, factor=0)
+    assert alone.tag("a.B") == "evrpc-grant=s:1:1:2:3/0::a.B"
+    assert grants_in([alone.tag("a.B")]) == {"a.B": alone}
 
 
 @pytest.mark.parametrize("text", ["", "s:2:0::a.B", "s:1:-1::a.B", f"s:1:{10**18}::a.B", "s:1:0::"])
@@ -148,11 +151,11 @@ def test_a_server_claims_from_its_start_and_serves_by_its_grant(new):
     assert new.claim is None
     new.want(True)
     assert new.claim == Claim("s1")
-    assert not new.is_serving
+    assert not new.served_count
     assert new.other_owner(0) is None
     assert "not assigned" in new.why_unserved(0)
     new.take(part("aab", a=A, b=B))
-    assert new.is_serving
+    assert new.served_count
     assert new.fences == [10, 10] + [0] * (KEY_SLOTS - 2)
     assert (new.grant, new.is_ignored, new.undeclared) == (A, False, [])
 
@@ -160,7 +163,7 @@ def test_a_server_claims_from_its_start_and_serves_by_its_grant(new):
 def test_the_grant_of_an_earlier_process_counts_for_nothing(new):
     new.want(True)
     assert new.take(part(a=replace(A, session="s0"), b=B)) == Change()
-    assert (new.grant, new.is_serving) == (None, False)
+    assert (new.grant, new.served_count) == (None, False)
 
 
 def test_a_new_owner_waits_for_the_holder_and_keeps_its_other_fences(owner):
@@ -227,7 +230,7 @@ def test_a_removed_server_that_wants_no_slots_claims_nothing(owner):
 
 def test_a_server_that_gives_up_serves_until_the_leader_answers_and_claims_until_it_saved(owner):
     assert owner.want(False) == Change()
-    assert owner.is_serving
+    assert owner.served_count
     assert owner.claim == Claim("s1", wanted=False)
     assert owner.take(part("aab", a=replace(A, wanted=False), b=B)) == Change(closed=0b11)
     assert "stopping or not ready" in owner.why_unserved(0)
@@ -244,7 +247,7 @@ def test_a_closing_slot_opens_again_only_after_its_release(owner):
     owner.take(part("aab", a=replace(A, wanted=False), b=B))
     owner.want(True)
     owner.take(part("aab", a=A, b=B))
-    assert not owner.is_serving
+    assert not owner.served_count
     owner.fences[:2] = 0, 0
     owner.release(0b01)
     assert (owner.fences[:2], owner.claim) == ([10, 0], Claim("s1"))
@@ -256,7 +259,7 @@ def test_a_server_that_quits_closes_all_slots_at_once_and_for_good(owner):
     assert owner.claim == Claim("s1", wanted=False)
     owner.release(0b11)
     owner.take(part("a", a=A))
-    assert (owner.claim, owner.is_serving) == (None, False)
+    assert (owner.claim, owner.served_count) == (None, False)
 
 
 def test_a_call_is_forwarded_only_by_a_newer_map_than_that_of_its_sender(owner):
@@ -274,11 +277,11 @@ def test_a_server_that_does_not_declare_the_key_is_named_and_gets_no_call(owner)
 def test_a_server_notices_centers_that_do_not_answer_claims(new):
     new.want(True)
     new.take(part(a=new.claim, b=None))
-    assert (new.is_ignored, new.is_serving, new.undeclared) == (True, False, [])
+    assert (new.is_ignored, new.served_count, new.undeclared) == (True, False, [])
 
 
 def test_a_table_of_another_size_grants_nothing(new):
     new.want(True)
     new.take(part(slots=512, a=A, b=B))
-    assert not new.is_serving
+    assert not new.served_count
     assert new.other_owner(1) is None

@@ -14,7 +14,7 @@ from typing import Any
 from libevrpc import ClientController
 from libevrpc.balancing.tags import own_tags, share_of, withheld_services
 from libevrpc.cli.arguments import add_client_arguments, seconds
-from libevrpc.cli.centers import ask_others, ask_status, ask_trouble
+from libevrpc.cli.centers import ask_map, ask_others, ask_status, ask_trouble, services_of
 from libevrpc.cli.descriptions import named
 from libevrpc.cli.output import (
     ExitStatus,
@@ -24,7 +24,8 @@ from libevrpc.cli.output import (
     print_line,
     print_table,
 )
-from libevrpc.errors import ConfigError, RpcError
+from libevrpc.cluster.ownership import KeyOwner, owners_of
+from libevrpc.errors import ConfigError, RpcError, StatusCode
 from libevrpc.gen import center_pb2
 from libevrpc.observe.oneline import counted
 from libevrpc.registry.targets import Target, parse_target
@@ -59,6 +60,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         help="it is a problem if this service has no server that is up; may be repeated",
     )
+    parser.add_argument(
+        "--key",
+        metavar="KEY",
+        help="print only the server that owns this key, in each service or in those of --service",
+    )
     parser.add_argument("--watch", action="store_true", help="ask again and again, until Ctrl-C")
     parser.add_argument(
         "--interval",
@@ -79,6 +85,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
     target = parse_target(text)
     if target.scheme != "center":
         raise ConfigError(f"status of {given.center!r}: write host:port,host:port of centers")
+    if given.key is not None:
+        return _show_owners(target, given)
     if given.watch or given.interval:
         with suppress(KeyboardInterrupt):  # the usual end of a watch, so no error
             _watch(target, given)
@@ -86,6 +94,34 @@ def run(given: argparse.Namespace) -> ExitStatus:
     asked = ClientController()
     status = ask_status(target, given, asked)
     return _report(status, asked.peer, ask_others(status, given), given)
+
+
+def _show_owners(target: Target, given: argparse.Namespace) -> ExitStatus:
+    """Print the owners of a key. The key itself is not sent anywhere."""
+    if given.check or given.watch or given.interval:
+        raise ConfigError("--key prints the owners once; leave out --check, --watch and --interval")
+    cluster = ask_map(target, given)
+    known = services_of(cluster)
+    wanted = {each: named(each, known) for each in _services_in(given)}
+    if missing := [name for name, found in wanted.items() if not found]:
+        raise RpcError(StatusCode.NOT_FOUND, _no_server(missing[0], known))
+    names = {name for found in wanted.values() for name in found} or {*known}
+    key = given.key.encode(errors="surrogateescape")  # the bytes as typed, if they are no text
+    rows = [row for row in owners_of(cluster, key) if row.service in names]
+    if given.json:
+        print_json({"key_owners": [row._asdict() for row in rows]})
+    else:
+        print_table("owners of the key", KeyOwner._fields, rows)
+    return ExitStatus.OK
+
+
+def _services_in(given: argparse.Namespace) -> list[str]:
+    return " ".join(given.service).replace(",", " ").split()
+
+
+def _no_server(service: str, known: Sequence[str]) -> str:
+    listed = ", ".join(known[:NAMED_MAX]) + ", ..." * (len(known) > NAMED_MAX)
+    return f"service {service} has no server; services: {listed or 'none'}"
 
 
 def _watch(target: Target, given: argparse.Namespace) -> None:
@@ -125,8 +161,7 @@ def _report(
     for server in status.servers:
         _complete(server)
     problems = problems_of(status, others)
-    services = " ".join(given.service).replace(",", " ").split()
-    problems += filter(None, (_service_problem(status, each) for each in services))
+    problems += filter(None, (_service_problem(status, each) for each in _services_in(given)))
     trouble = None
     if given.json or not given.check:
         answered = {each.id for each in others}
@@ -158,8 +193,7 @@ def _service_problem(status: center_pb2.StatusResponse, service: str) -> str:
     """Return why a service, by its full or short name, cannot be called; empty if it can."""
     known = sorted({name for each in status.servers for name in each.services})
     if not (names := named(service, known)):
-        listed = ", ".join(known[:NAMED_MAX]) + ", ..." * (len(known) > NAMED_MAX)
-        return f"service {service} has no server; services: {listed or 'none'}"
+        return _no_server(service, known)
     if len(names) > 1:
         return f"service {service} is ambiguous: {', '.join(names)}"
     states = Counter(each.state for each in status.servers if names[0] in each.services)

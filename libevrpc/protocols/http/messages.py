@@ -70,11 +70,13 @@ class HttpRequest:
         head: the method, path, query and headers.
         body: the complete body.
         port: the server's port or socket path. It is set only for the built-in monitoring pages.
+        is_admin: whether the reader is in the setting `admins`. It is set only for these too.
     """
 
     head: HttpHead
     body: bytes
     port: int | str = 0
+    is_admin: bool = False
 
 
 @dataclass(frozen=True, slots=True)

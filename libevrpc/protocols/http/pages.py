@@ -44,7 +44,7 @@ class MethodPage:
 
 @dataclass(frozen=True, slots=True)
 class MonitorPage:
-    """A page for GET that is the same for all readers; `PageMaker` makes it beside the loops."""
+    """A page for GET that differs only for admins; `PageMaker` makes it beside the loops."""
 
     make: Page
 

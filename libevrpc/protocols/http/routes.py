@@ -97,7 +97,7 @@ class _ErrorReply(HttpReply):
 
 Target = HttpReply | Page | MonitorPage | HttpCall | Upgrade
 """What a request asks for; an `HttpReply` is sent as it is, and usually refuses it."""
-StartPage = Callable[[Page, HttpRequest, Callable[[HttpReply], object], int | str], None]
+StartPage = Callable[[Page, HttpRequest, Callable[[HttpReply], object], int | str, bool], None]
 """Makes a monitoring page beside the loops; see `PageMaker.start`."""
 
 
@@ -250,7 +250,7 @@ class HttpRoutes:
     ) -> PageRequest:
         """Return the event that has a page made beside the loops; `answer` is an engine's step."""
         start = partial(self._start_page, partial(reply_of_page, page.make), http)
-        return PageRequest(start, answer)
+        return PageRequest(start, answer, page_token_of(http.head))
 
     def decode(self, entry: Callee, request: Request) -> Any:
         """Return the handler's arguments; see `ServerEngine.decode`."""

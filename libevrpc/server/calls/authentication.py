@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from math import inf
 
@@ -37,6 +37,15 @@ idle connection."""
 
 def _plaintext_properties() -> dict[str, list[bytes]]:
     return {"transport_security_type": [b"insecure"], "security_level": [b"TSI_SECURITY_NONE"]}
+
+
+def admin_among(names: Iterable[str], admins: Iterable[str]) -> str:
+    """Return the first of a caller's names that the setting `admins` has; empty if there is none.
+
+    A caller on loopback is no exception: it may be a proxy that passes on anybody's requests.
+    """
+    allowed = " ".join(admins).split()
+    return next((name for name in names if name in allowed), "")
 
 
 class Authenticator:
@@ -109,6 +118,10 @@ class PeerCredentials:
         """Return the names of a caller whose request has this head, and a token of this name."""
         names = head.names if type(head) is Forwarded else self.names
         return (token_name, *names) if token_name else names
+
+    def names_with(self, token: bytes | None) -> tuple[str, ...]:
+        """Return the names of the reader of a page, who has sent this token."""
+        return self.identities((self._of_server and self._of_server.name_of(token)) or "")
 
     def proof_of(self, request: Request) -> tuple[bool, tuple[str, ...], bytes]:
         """Return whether a request's caller uses TLS, its certificate's names, and its token."""

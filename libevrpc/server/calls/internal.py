@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn, Protocol
+from typing import NoReturn, Protocol
 
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 
@@ -13,12 +13,10 @@ from libevrpc.gen import internal_pb2
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
+from libevrpc.server.calls.authentication import PeerCredentials, admin_among
 from libevrpc.server.services.methods import MethodEntry, MethodTable
 from libevrpc.server.services.offers import DeclaredKeys, ObjectOffer, Offer
 from libevrpc.server.services.services import service_entries
-
-if TYPE_CHECKING:
-    from libevrpc.server.calls.authentication import PeerCredentials
 
 _COMMANDS_WAITING_MAX = 64
 _INTERNAL_BYTES_MAX = 4096
@@ -121,7 +119,7 @@ def internal_entries(
         return response
 
     def command(request: internal_pb2.SteerRequest, peer: Peer) -> BlockingAnswer:
-        who = f"{_admin_among(peer.credentials.names, admins)} at {peer.peer}"
+        who = f"{_checked_admin(peer.credentials.names, admins)} at {peer.peer}"
         return later(partial(outcome_of, steer, request, who))
 
     descriptor = internal_pb2.DESCRIPTOR.services_by_name["Internal"]
@@ -163,18 +161,13 @@ def outcome_of(
         return RpcError(StatusCode.INVALID_ARGUMENT, str(exc))
 
 
-def _admin_among(names: tuple[str, ...], admins: Collection[str]) -> str:
-    """Return the caller's name that may send commands, or raise RpcError.
-
-    A caller on loopback is no exception: it may be a proxy that passes on anybody's requests.
-    """
-    allowed = " ".join(admins).split()
-    for name in names:
-        if name in allowed:
-            return name
+def _checked_admin(names: tuple[str, ...], admins: Collection[str]) -> str:
+    """Return the caller's name that may send commands, or raise RpcError."""
+    if name := admin_among(names, admins):
+        return name
     how = "an identity is the name of a token (libevrpc keygen token FILE --name ops, added to the"
     how += " server's token_file) or of a client certificate"
-    if not allowed:
+    if not "".join(admins).strip():
         text = f"this server takes no commands: set admins = ops in its [server] settings; {how}"
     elif names:
         text = f"{names[0]} is not in this server's setting admins"

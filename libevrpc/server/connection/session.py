@@ -39,7 +39,7 @@ from libevrpc.protocols.events import (
     Request,
     Switch,
 )
-from libevrpc.server.calls.authentication import Authenticator, PeerCredentials
+from libevrpc.server.calls.authentication import Authenticator, PeerCredentials, admin_among
 from libevrpc.server.calls.table import CallHost, CallTable
 from libevrpc.server.connection.engines import Engines
 from libevrpc.server.connection.lifetime import Lifetime
@@ -337,7 +337,9 @@ class Session(SessionCore):
             self.timers.last_read_s = self.poller.now_s  # the connection is idle from here on
             binding.act(page.answer, made)
 
-        page.start(binding.poster(answer), self.local_port)
+        names = self.calls.credentials.names_with(page.token)
+        admin = admin_among(names, self.calls.host.settings.admins)
+        page.start(binding.poster(answer), self.local_port, bool(admin))
 
     def _break(self, error: ProtocolError, notified: bool = False) -> None:
         write = log.debug if isinstance(error, NotAcceptingError) else log.warning

@@ -11,5 +11,6 @@ Only a server with such a service imports this package. One call takes these ste
 
 `libevrpc/cluster/ownership.py` decides which slots the server serves. `service.py` drives these
 rules, and `handover.py` releases the slots that they close. `keys.py` has all such services of a
-server. One lock, `Slots.lock`, guards all state of a service. No code of the program runs under it.
+server, and `monitoring.py` shows them. One lock, `Slots.lock`, guards all state of a service.
+No code of the program runs under it.
 """

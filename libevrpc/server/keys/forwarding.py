@@ -72,6 +72,7 @@ class Forwarder:
 
     Args:
         address: under which this server is registered.
+        on_forwarded: called for each call that another server has taken.
 
     Attributes:
         own_names: those in this server's certificate.
@@ -80,7 +81,10 @@ class Forwarder:
         ConfigError: a file for TLS cannot be used.
     """
 
-    def __init__(self, settings: ServerSettings, address: str) -> None:
+    def __init__(
+        self, settings: ServerSettings, address: str, on_forwarded: Callable[[], object]
+    ) -> None:
+        self._on_forwarded = on_forwarded
         self.own_names: tuple[str, ...] = ()
         secure = None
         if tls_mode(settings) != "off":
@@ -186,7 +190,13 @@ class Forwarder:
         if failure is not None and not failure.sent:
             call.is_forwarded = False
             on_returned(failure.text)
-        elif failure is not None or reply is None:
+            return
+        if failure is None and reply is not None and reply.error_code and _is_returned(reply):
+            call.is_forwarded = False
+            on_returned(reply.error_text)
+            return
+        self._on_forwarded()
+        if failure is not None or reply is None:
             text = f"the key's owner has not answered: {failure.text if failure else ''}"
             is_late = failure is not None and failure.errno == Errno.TIMED_OUT
             code = StatusCode.DEADLINE_EXCEEDED if is_late else StatusCode.UNAVAILABLE
@@ -197,9 +207,6 @@ class Forwarder:
                 self._answer(call, relay, reply, has_extras)
             else:
                 call.owner.finish(call, reply.payload)
-        elif _is_returned(reply):
-            call.is_forwarded = False
-            on_returned(reply.error_text)
         else:
             error = RpcError.from_errno(reply.error_code, reply.error_text, reply.user_fields)
             error.details = {

@@ -10,6 +10,8 @@ from zlib import crc32
 
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.call.keys import DeclaredKey, bytes_of
+from libevrpc.clock import monotonic_s
+from libevrpc.cluster.slot_loads import SlotMeter
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError
 from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall, SetAside
@@ -28,7 +30,8 @@ class Gate:
 
     A key always gets one worker. The further calls of all keys together get fewer than half of the
     workers. The rest wait in the *line* of their key, without a thread, until one of its calls
-    returns. A key's streams have a second line, since they may never return. Thread-safe.
+    returns. A key's streams have a second line, since they may never return. A server that has one
+    hot slot to itself has no other keys to protect, so that slot gets all workers. Thread-safe.
 
     Args:
         workers, line_max: the settings `workers` and `queue_max`.
@@ -37,6 +40,7 @@ class Gate:
     Attributes:
         workers: by line, how many its calls have. A line is named by its key, or by `(key,)`.
         lines: the waiting calls of each, with their slot.
+        meter: counts the load of the slots.
     """
 
     __slots__ = ("__dict__", "lines", "slots", "workers")  # C reads only slots
@@ -55,7 +59,9 @@ class Gate:
         self._policy = policy
         self._line_max = line_max
         self._detour = detour
-        self._spare_workers = (workers - 1) // 2
+        self._workers_max = workers
+        self._spare_workers = self._spare_max = (workers - 1) // 2
+        self.meter = SlotMeter(monotonic_s())
         self.workers: dict[object, int] = {}
         self.lines: dict[object, OrderedDict[ServerCall, int]] = {}
 
@@ -66,7 +72,7 @@ class Gate:
         inner: _Around = composed or ServerCall.invoke
         streams_requests = entry.streams.requests
         is_stream = any(entry.streams)
-        enter, leave = self.enter, self.leave
+        enter, leave, count = self.enter, self.leave, self.meter.count
 
         def around(call: ServerCall, arguments: Any) -> Any:
             request = arguments
@@ -84,6 +90,8 @@ class Gate:
                     self._acquire(call)
                 return inner(call, arguments)
             finally:
+                if visit := call.visit:
+                    count(visit[2], key, monotonic_s() - call.started_s)
                 leave(call, line)
 
         async def around_async(call: ServerCall, arguments: Any) -> Any:
@@ -101,6 +109,8 @@ class Gate:
                     self._acquire(call)
                 return await inner(call, arguments)
             finally:
+                if visit := call.visit:  # An async stream mostly waits, and keeps no worker.
+                    count(visit[2], key, 0.0 if is_stream else monotonic_s() - call.started_s)
                 leave(call, None)
 
         return around_async if entry.is_async else around
@@ -127,7 +137,7 @@ class Gate:
                 raise SetAside(partial(self._detour, call, slot))
             if line is not None:
                 if workers := self.workers.get(line, 0):
-                    if not self._spare_workers:
+                    if self._spare_workers <= 0:
                         raise SetAside(partial(self._join_line, call, line, slot))
                     self._spare_workers -= 1
                 self.workers[line] = workers + 1
@@ -168,6 +178,12 @@ class Gate:
 
     # -- lines --------------------------------------------------------------------------
 
+    def share_workers(self, slots_served: int) -> None:
+        """Set how many workers the further calls of keys may have. Under the lock."""
+        spare_max = (self._workers_max - 1) // (1 if slots_served == 1 else 2)
+        self._spare_workers += spare_max - self._spare_max
+        self._spare_max = spare_max
+
     def _join_line(self, call: ServerCall, name: object, slot: int) -> None:
         has_waited = call.was_postponed
         call.was_postponed = True
@@ -180,6 +196,7 @@ class Gate:
                 line[call] = slot
                 line.move_to_end(call, last=not has_waited)
         if not has_room:
+            self.meter.count_missed(slot)
             text = f"{len(line)} calls of {self.slots.name} wait for this key already"
             refuse(call, Refusal.from_errno(Errno.LIMIT, text))
         elif not call.add_end_hook(partial(self._on_end, call, name)):
@@ -190,7 +207,8 @@ class Gate:
         with self.slots.lock:
             line = self.lines.get(name)
             if line is not None:
-                line.pop(call, None)
+                if (slot := line.pop(call, None)) is not None:
+                    self.meter.count_missed(slot)
                 if not line or name not in self.workers:
                     self._start_next(name)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from math import inf
 
@@ -11,11 +11,14 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.derived import tls_mode
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError, UsageError
+from libevrpc.observe.metrics import Metric
+from libevrpc.protocols.http.report import Table
 from libevrpc.registry.targets import parse_targets
 from libevrpc.server.calls.call import running_call
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.keys.gate import end_visit
 from libevrpc.server.keys.handover import LOOK_S
+from libevrpc.server.keys.monitoring import key_metrics, key_tables
 from libevrpc.server.keys.per_key import PerKey
 from libevrpc.server.keys.service import KeyedService, unowned_text
 from libevrpc.server.services.methods import MethodEntry
@@ -65,9 +68,17 @@ class Keys:
     def count_unfinished(self, is_drained: bool) -> int:
         """Count the services with slots that should be elsewhere, and are not. Thread-safe."""
         return sum(
-            bool(each.handover.is_busy or (is_drained and each.owner and each.owner.is_serving))
+            bool(each.handover.is_busy or (is_drained and each.owner and each.owner.served_count))
             for each in self._services()
         )
+
+    def metrics(self) -> Iterable[Metric]:
+        """Return the metrics of the services. Thread-safe."""
+        return key_metrics(self._services())
+
+    def tables(self, is_admin: bool) -> Sequence[Table]:
+        """Return the tables of the services for /status. Thread-safe."""
+        return key_tables(self._services(), is_admin)
 
     def _services(self) -> list[KeyedService]:
         return [each.service for each in self._served.values()]

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import logging
 import secrets
+import threading
 from collections.abc import Awaitable, Callable
 
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.call.keys import DeclaredKey
-from libevrpc.clock import unix_us
+from libevrpc.clock import monotonic_s, unix_us
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.cluster.ownership import Change, Claim, Owner, slots_in
+from libevrpc.cluster.slot_loads import SlotLoads
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.keys.detours import Detours
 from libevrpc.server.keys.forwarding import Forwarder
 from libevrpc.server.keys.gate import Gate
 from libevrpc.server.keys.handover import Handover
-from libevrpc.server.keys.values import UNOWNED, Slots
+from libevrpc.server.keys.values import UNOWNED, Counted, Slots
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +60,7 @@ class KeyedService:
             self._release,
         )
         self._settings = settings
+        self._meter_lock = threading.Lock()  # for reports and pages
 
     # -- the start ----------------------------------------------------------------------
 
@@ -72,11 +75,15 @@ class KeyedService:
 
     def start_with_centers(self, address: str) -> Forwarder:
         """Serve what the map will grant to the server at `address`."""
-        self.detours.forwarder = Forwarder(self._settings, address)
+        self.detours.forwarder = Forwarder(self._settings, address, self._count_forwarded)
         self.owner = self.detours.owner = Owner(self.name, address, lambda: secrets.token_hex(8))
         self.slots.why_unowned = unowned_text(self.name, _OLD_CENTERS)
         self.slots.fences = self.owner.fences
         return self.detours.forwarder
+
+    def _count_forwarded(self) -> None:
+        with self.slots.lock:
+            self.slots.counts[Counted.CALLS_FORWARDED] += 1
 
     # -- `SlotOwner` --------------------------------------------------------------------
 
@@ -84,6 +91,14 @@ class KeyedService:
         """See `Owner.claim`."""
         with self.slots.lock:
             return self.owner.claim if self.owner else None
+
+    def loads(self) -> SlotLoads:
+        """Return the load of the slots, and the number of values in memory."""
+        with self._meter_lock:
+            loads = self.gate.meter.last_period(monotonic_s())
+        with self.slots.lock:
+            values = sum(len(each.by_key) for each in self.slots.values.values())
+        return loads._replace(values=values)
 
     def want(self, wanted: bool) -> None:
         """See `Owner.want`."""
@@ -122,6 +137,7 @@ class KeyedService:
     def _apply(self, owner: Owner, change: Change) -> None:
         """Let the calls and the centers learn of a step. Under the lock."""
         self.slots.fences = [UNOWNED] * KEY_SLOTS if owner.is_ignored else owner.fences
+        self.gate.share_workers(owner.served_count)
         self.handover.begin(slots_in(change.closed))
         self.detours.look_again()
         self.on_change()

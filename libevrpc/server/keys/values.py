@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import inspect
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from dataclasses import dataclass
+from enum import Enum
 from functools import partial
 from itertools import islice
 from types import TracebackType
@@ -36,6 +37,16 @@ LOADS_MAX, SAVES_MAX = 128, 16
 thousands of saves, which must not take all connections of a database."""
 
 
+class Counted(Enum):
+    """What a service counts. The names make those of the metrics, and the values describe them."""
+
+    KEY_LOADS = "Calls of load"
+    KEY_SAVES = "Calls of save that succeeded"
+    KEY_FAILED_SAVES = "Calls of save that raised"
+    KEYS_ABANDONED = "Values dropped in a failed hand-over"
+    CALLS_FORWARDED = "Calls passed to the owner of their key"
+
+
 class Slots:
     """What the calls and the hand-over of one service share. `lock` guards all of it.
 
@@ -53,6 +64,7 @@ class Slots:
         discarded: values whose last reference is dropped without the lock, since a destructor is
             code of the program, and may be slow.
         why_unowned: why the fences are `UNOWNED`, if the service may not spill.
+        counts: of each `Counted`, since the start.
     """
 
     __slots__ = ("__dict__", "fences", "lock", "values", "visits")  # C reads only slots
@@ -73,6 +85,7 @@ class Slots:
         self.values: dict[object, Values] = {}
         self.discarded: list[object] = []
         self.why_unowned = ""
+        self.counts = Counter[Counted]()
         self.loads = Jobs("libevrpc-load", LOADS_MAX)
         self.saves = Jobs("libevrpc-save", SAVES_MAX)
         self._context = context
@@ -239,6 +252,7 @@ class Values:
         except BaseException as exc:  # noqa: BLE001 - it is raised in the calls that wait
             error = exc
         with self._slots.lock:
+            self._slots.counts[Counted.KEY_LOADS] += entry.is_kept
             if entry.is_kept and error is not None:
                 self.forget(entry, error)
             elif entry.is_kept:
@@ -266,6 +280,7 @@ class Values:
         entry.saving = False
         entry.failed_s = failed_s
         self.kept_max -= 1
+        self._slots.counts[Counted.KEY_FAILED_SAVES if failed_s else Counted.KEY_SAVES] += 1
         if failed_s:
             self._failed_s = failed_s
             entry.busy = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from libevrpc import gil, native
@@ -89,7 +90,13 @@ class Monitor:
         stuck = self._watch.stuck.total
         return Figures(self._counts, self._state(), methods, dict(errors), stuck=stuck)
 
-    def page(self, request: HttpRequest, pages: Pages, whole: Whole | None = None) -> HttpReply:
+    def page(
+        self,
+        request: HttpRequest,
+        pages: Pages,
+        key_tables: Callable[[bool], Sequence[Table]],
+        whole: Whole | None = None,
+    ) -> HttpReply:
         """Return the page that the request names; with `whole`, that of all processes."""
         path = request.head.path
         if path in ("/connections", "/rpcz"):
@@ -99,7 +106,9 @@ class Monitor:
             figures = whole.gather(path == "/metrics") if whole else self.figures()
             if path != "/metrics":
                 title = f"Server {whole.address if whole else self._address}"
-                return render(request, self._status(title, figures), pages._menu_)
+                report = self._status(title, figures)
+                tables = [*report.tables, *key_tables(request.is_admin)]
+                return render(request, replace(report, tables=tables), pages._menu_)
             own = () if whole else (each for read in pages._metrics_ for each in read())
             text = exposition([*self._metrics(figures), *own], figures.families if whole else None)
         except ImportError:

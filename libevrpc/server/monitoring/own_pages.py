@@ -18,6 +18,7 @@ from libevrpc.server.thread_pool import PoolThread
 
 if TYPE_CHECKING:
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
+    from libevrpc.protocols.http.report import Table
     from libevrpc.server.monitoring.monitor import Monitor
 
 
@@ -37,6 +38,7 @@ class OwnPages:
     Args:
         read: returns the server's first address and its present state.
         offers: returns its services.
+        key_tables: returns the tables of its declared keys, for an admin or not.
 
     Attributes:
         child: set in a child process before it serves.
@@ -49,7 +51,9 @@ class OwnPages:
         read: Callable[[], tuple[str, Sequence[PoolThread], ServerStatistics, Standing]],
         offers: Callable[[], Mapping[str, Offer]],
         watch: StuckWatch,
+        key_tables: Callable[[bool], Sequence[Table]],
     ) -> None:
+        self._key_tables = key_tables
         self._watch = watch
         self._read = read
         self._offers = offers
@@ -85,9 +89,10 @@ class OwnPages:
 
         address, monitor = self._monitor()
         child = self.child
-        if child is None or request.port in child.ports:
-            return monitor.page(request, self.pages)
-        return monitor.page(request, self.pages, Whole(address, child.gather, child.gather_running))
+        whole = None
+        if child is not None and request.port not in child.ports:
+            whole = Whole(address, child.gather, child.gather_running)
+        return monitor.page(request, self.pages, self._key_tables, whole)
 
     def _docs(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.docs import docs_page

@@ -26,11 +26,17 @@ class PageMaker:
         self._kept: dict[tuple[object, ...], tuple[float, HttpReply]] = {}
 
     def start(
-        self, page: Page, request: HttpRequest, send: Callable[[HttpReply], object], port: int | str
+        self,
+        page: Page,
+        request: HttpRequest,
+        send: Callable[[HttpReply], object],
+        port: int | str,
+        is_admin: bool = False,
     ) -> None:
         """Call `send` with the reply, now or on another thread. `page` must not raise."""
-        key = request.head.path, request.head.query, request.head.headers.get("accept", ""), port
-        request = HttpRequest(request.head, b"", port)
+        head = request.head
+        key = head.path, head.query, head.headers.get("accept", ""), port, is_admin
+        request = HttpRequest(head, b"", port, is_admin)
 
         def make() -> None:
             until_s, reply = self._kept.get(key, (0.0, None))

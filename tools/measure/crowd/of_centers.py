@@ -8,15 +8,19 @@ from __future__ import annotations
 import math
 import random
 import struct
-from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
+from functools import cache, lru_cache, partial
 from typing import Any, NamedTuple
 
 import msgpack
 
+from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.clustermap import ServerState
+from libevrpc.cluster.clustermap import ClusterMap, ServerState
 from libevrpc.cluster.mapcache import PullPolicy
+from libevrpc.cluster.ownership import Claim, Grant, grants_in
+from libevrpc.cluster.slot_loads import PERIOD_S, SlotLoads, SlotMeter
 from libevrpc.config.settings import CenterSettings
 from libevrpc.gen import center_pb2
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta
@@ -28,6 +32,8 @@ from measure.crowd.roster import EVERYWHERE, Roster
 POLICY = PullPolicy()
 DRIFT = 0.3
 """The work that a call causes at a server swings by this share around its mean."""
+CALLS_PER_PERIOD = 5000
+"""Of each service with a declared key."""
 _REPORT_S = CenterSettings().report_s
 _HEAD = struct.Struct(">4xII")
 
@@ -143,6 +149,59 @@ class _Server(_Peer):
             self.move_to(self.loop.nodes.index(place))
 
 
+class _KeyedServer(_Server):
+    """A server of a service with a declared key. Its keys are popular by Zipf's law."""
+
+    def __init__(self, loop: Loop, number: int, address: str, service: str, drift_s: float) -> None:
+        super().__init__(loop, number, address, service, drift_s)
+        self._service = service
+        self._slots: list[tuple[int, float]] = []
+        self._loads = SlotLoads()
+        self._claim(0)
+        _Client(loop, number, service, self._on_map).request.is_owner = True
+
+    def _claim(self, hold: int) -> None:
+        self.report.tags[:] = [Claim("s", hold=hold).tag(self._service)]
+
+    def _on_map(self, client: _Client, _: Part) -> None:
+        """Release the lost slots at once, and measure those that the server has now."""
+        address = self.report.address
+        grants, slots = _ownership_in(client.encoded, self._service)
+        if slots.get(address, []) != self._slots:
+            self._slots, meter = slots.get(address, []), SlotMeter(0.0)
+            for slot, share in self._slots:
+                for _call in range(round(CALLS_PER_PERIOD * share + random.random() - 0.5)):
+                    meter.count(slot, slot, 0.01)
+            self._loads = meter.last_period(PERIOD_S)
+        if (grant := grants.get(address)) and grant.held:
+            self._claim(grant.hold)
+            self.resume()
+
+    def resume(self) -> None:
+        loads = self._loads._replace(number=int(monotonic_s() / PERIOD_S + self._phase))
+        self.report.slot_loads[self._service] = loads.encode()
+        super().resume()
+
+
+@lru_cache(maxsize=64)
+def _ownership_in(
+    encoded: bytes, service: str
+) -> tuple[dict[str, Grant | None], dict[str, list[tuple[int, float]]]]:
+    """Return each server's grant, and its slots with their shares of the calls."""
+    part = ClusterMap.decode(encoded)
+    table, owned = part.endpoints_of(service).slots, defaultdict(list)
+    for slot, share in _popularity_of(service) if table else ():
+        assert table is not None
+        owned[table.owner(slot % len(table)).address].append((slot, share))
+    return {row.address: grants_in(row.tags).get(service) for row in part.servers}, owned
+
+
+@cache
+def _popularity_of(service: str) -> list[tuple[int, float]]:
+    slots = random.Random(service).sample(range(KEY_SLOTS), 1000)
+    return [(slot, 1 / rank / 7.5) for rank, slot in enumerate(slots, 1)]
+
+
 @lru_cache(maxsize=64)
 def _first_place(payload: bytes) -> tuple[str, int] | None:
     places = center_pb2.ReportResponse.FromString(payload).places
@@ -154,16 +213,22 @@ class Servers:
     """Reports each second for the servers, each an address and a service.
 
     One more client of each service follows their weights and states. Pulling the whole map instead
-    would delay the changes that are timed.
+    would delay the changes that are timed. The `keyed` services declare a key.
     """
 
     def __init__(
-        self, centers: Sequence[str], servers: Sequence[tuple[str, str]], drift_s: float
+        self,
+        centers: Sequence[str],
+        servers: Sequence[tuple[str, str]],
+        drift_s: float,
+        keyed: Collection[str] = (),
     ) -> None:
         self._loop, self._roster, self._moved = Loop(centers), Roster(), 0
         with self._loop.lock:
             self._servers = {
-                address: _Server(self._loop, number, address, service, drift_s)
+                address: (_KeyedServer if service in keyed else _Server)(
+                    self._loop, number, address, service, drift_s
+                )
                 for number, (address, service) in enumerate(servers)
             }
             for number, service in enumerate({service for _, service in servers}):
@@ -207,6 +272,7 @@ class _Client(_Peer):
         super().__init__(loop, number)
         self.request = center_pb2.PullRequest(client_id=f"client {number}", service=service)
         self.part = Part()
+        self.encoded = b""  # the last whole part; a small service gets no patches
         self._asked_with: dict[int, Part] = {}  # by call: the part to which its patch applies
         self._on_map = on_map
         self._wait_s = random.uniform(1.0, POLICY.long_poll_s)  # as if started at any time
@@ -233,6 +299,7 @@ class _Client(_Peer):
             if part.stamp > before.stamp:
                 request.cluster_id, request.epoch, request.version = part.cluster_id, *part.stamp
                 self.part, request.revision = part, response.revision
+                self.encoded = encoded or self.encoded
                 self._on_map(self, before)
         elif call_id == self._POLL:
             self._wait_s = POLICY.long_poll_s

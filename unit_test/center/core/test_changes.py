@@ -37,6 +37,7 @@ def with_a(version=2, **fields):
         (with_a(state=ServerState.DRAINING), True, True),
         (with_a(tags=("red",)), True, True),
         (with_a(tags=(GRANT,)), True, False),
+        (with_a(tags=(Grant("s", True, 1, 1).tag("another service of A's server"),)), False, False),
         (with_a(tags=("red", GRANT)), True, True),
         (with_a(address="c:1"), True, True),
         (ClusterMap("c", 1, 2, (B,), (replace(TABLES[1], members=(0,)),)), True, True),

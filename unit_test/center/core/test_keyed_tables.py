@@ -2,7 +2,6 @@
 
 from collections import Counter
 from dataclasses import replace
-from struct import unpack
 
 import pytest
 
@@ -12,83 +11,12 @@ from center.core.map_maker import MapJob, MapMaker
 from center.core.members import Member, MemberChanges
 from center.core.messages import Report
 from center.core.planning import SlotPlanner
-from center.core.weights import WeightPolicy
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.balancing.tags import SHARE, has_ownership
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState
+from libevrpc.cluster.clustermap import ClusterMap, ServerState
 from libevrpc.cluster.ownership import Claim, claims_in, grants_in, slots_in
 from libevrpc.cluster.usage import Usage
-from unit_test.center.core.whole import WholePlanner
-
-KEYED, PLAIN = "shop.Quota", "shop.Stock"
-
-
-class Fleet:
-    """Servers that offer KEYED and PLAIN, and the maps of their leader."""
-
-    def __init__(self, names="abc", *, claims=True, slow_start_s=0.0, **options):
-        self.map = ClusterMap("c", 0, 0)
-        self.now_s, self.unix_us = 0.0, 1000
-        self.options = {"weights": WeightPolicy(slow_start_s=slow_start_s), **options}
-        self.planner = WholePlanner(unix_us=lambda: self.unix_us, **self.options)
-        self.servers, self.unreported = {}, set()
-        for name in names:
-            self.note(name, Claim(name) if claims else None)
-        self.plan()
-
-    def note(self, name, claim, tags=(), **fields):
-        tags = (*tags, claim.tag(KEYED)) if claim else tags
-        self.servers[name] = ServerEntry(name, (KEYED, PLAIN), tags=tags, **fields)
-        self.unreported.discard(name)
-
-    def report(self, name, claim, **fields):
-        self.note(name, claim, **fields)
-        self.plan()
-
-    def remove(self, name):
-        del self.servers[name]
-        self.plan()
-
-    def plan(self, weigh=False):
-        self.map = self.planner.next_map(
-            self.map, self.servers.values(), self.now_s, weigh=weigh, unreported={*self.unreported}
-        )
-
-    def wait(self, rounds):
-        for _ in range(rounds):
-            self.now_s += 1.0
-            self.plan(weigh=True)
-
-    def hand_over(self, rounds=1):
-        """Let time pass in which each holder releases its slots."""
-        for _ in range(rounds):
-            for name, grant in self.grants().items():
-                if grant.held:
-                    claim = Claim(grant.session, hold=grant.hold).tag(KEYED)
-                    self.servers[name] = replace(self.servers[name], tags=(claim,))
-            self.wait(1)
-
-    def elect(self):
-        """Go on with a leader that knows the servers only from the map, and whose clock is late."""
-        self.planner = WholePlanner(**self.options)
-        self.servers = {e.address: replace(e, weight=e.weight or 1.0) for e in self.map.servers}
-        self.unreported = set(self.servers)
-        self.plan()
-
-    def owners(self, service=KEYED):
-        table = self.map.table_of(service)
-        seats = unpack(f"<{len(table.owners) // 2}H", table.owners)
-        return [self.map.servers[table.members[seat]].address for seat in seats]
-
-    def slots_of(self, name, service=KEYED):
-        return [slot for slot, owner in enumerate(self.owners(service)) if owner == name]
-
-    def shares(self):
-        return {name: round(count / KEY_SLOTS, 2) for name, count in Counter(self.owners()).items()}
-
-    def grants(self):
-        found = {row.address: grants_in(row.tags).get(KEYED) for row in self.map.servers}
-        return {name: grant for name, grant in found.items() if grant}
+from unit_test.center.core.keyed_fleet import KEYED, PLAIN, Fleet
 
 
 @pytest.mark.parametrize("kind", AssignmentKind)
@@ -194,15 +122,18 @@ def test_a_server_that_returns_gets_exactly_its_slots_back(service, slow_start_s
     assert fleet.owners(service) == owners
 
 
-def test_a_new_server_gets_its_slots_during_its_slow_start():
-    fleet = Fleet("a", slow_start_s=10.0)
+def test_a_new_server_gets_its_slots_during_the_last_two_thirds_of_its_slow_start():
+    fleet = Fleet("a", slow_start_s=12.0)
     fleet.wait(6)
     fleet.report("b", Claim("b"))
-    assert fleet.shares()["b"] == 0.09
+    fleet.wait(4)
+    assert fleet.shares() == {"a": 1.0}
+    fleet.hand_over(4)
+    assert fleet.shares()["b"] == 0.33
     fleet.hand_over(5)
-    assert 0.3 < fleet.shares()["b"] < 0.4
-    fleet.hand_over(6)
     assert fleet.shares()["b"] == 0.5
+    [move] = fleet.planner.moves
+    assert (move.reason, move.slots, move.givers) == ("b has joined", KEY_SLOTS // 2, ("a",))
 
 
 def test_the_end_of_a_hand_over_in_a_slow_start_does_not_begin_the_next_one():
@@ -210,7 +141,9 @@ def test_the_end_of_a_hand_over_in_a_slow_start_does_not_begin_the_next_one():
     fleet.wait(6)
     fleet.remove("b")
     fleet.report("b", Claim("again"))
+    fleet.wait(4)
     owners = fleet.owners()
+    assert fleet.grants()["a"].held
     fleet.now_s += 0.05
     fleet.report("a", Claim("a", hold=fleet.grants()["a"].hold))
     assert fleet.owners() == owners

@@ -265,3 +265,23 @@ def test_unchanged_servers_keep_their_entries() -> None:
     made = plan(planner, EMPTY, entry("a"))
     weighed = plan(planner, made, entry("a", load=0.07), weigh=True)
     assert weighed.servers[0] is made.servers[0]
+
+
+@pytest.mark.parametrize(("load", "weight"), [(0.7, 0.1), (0.9, 1.0)])
+def test_a_server_starts_slowly_only_if_the_older_ones_have_room(load, weight) -> None:
+    planner, made = WholePlanner(usage_of=lambda _: Usage(0.3, load, 500, 0, 0)), EMPTY
+    for second in range(10):
+        made = plan(planner, made, entry("a"), now_s=second, weigh=True)
+    assert weights(plan(planner, made, entry("a"), entry("b"), now_s=10.0)) == [1.0, weight]
+
+
+def test_a_slow_start_ends_when_the_older_servers_fill_up() -> None:
+    loads = {"a:80": 0.5, "b:80": 0.1}
+    planner = WholePlanner(usage_of=lambda it: Usage(0.3, loads[it], 500 * loads[it], 0, 0))
+    made = plan(planner, EMPTY, entry("a"), now_s=0.0, weigh=True)
+    made = plan(planner, made, entry("a"), entry("b"), now_s=10.0)
+    loads["a:80"] = 1.0
+    for second in range(11, 15):
+        made = plan(planner, made, entry("a"), entry("b"), now_s=second, weigh=True)
+    assert weights(made) == [1.0, 1.0]
+    assert slots_by_owner(made.tables[0]) == {0: 256, 1: 256}

@@ -267,6 +267,8 @@ class CenterRegistrar(CenterThread):
             unfinished=load.unfinished,
             digest=load.digest,
         )
+        for owner in announced.owners:
+            request.slot_loads[owner.name] = owner.loads().encode(len(announced.owners))
         if (usage := load.usage) is not None:
             request.span_s = usage.span_s
             request.successes = round(usage.successes)

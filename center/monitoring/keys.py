@@ -1,0 +1,131 @@
+"""What a center shows of services with a declared key: loads, moves, and slots without a server."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from center.core.assignment import Assigned
+from center.core.map_state import MapState
+from center.core.move_log import NAMED_MAX
+from center.monitoring.figures import Figures
+from center.monitoring.rows import RowChange
+from center.monitoring.service_map import service_url
+from center.monitoring.trouble import Trouble
+from libevrpc.balancing.tags import has_ownership
+from libevrpc.cluster.clustermap import ServerState
+from libevrpc.cluster.findings import Kind
+from libevrpc.cluster.ownership import grants_in
+from libevrpc.cluster.slot_loads import PERIOD_S, SlotLoads
+from libevrpc.gen.center_pb2 import SlotMove
+from libevrpc.observe.oneline import counted
+from libevrpc.protocols.http.report import Bar, Table
+
+STALLED_S = 5.0
+"""A hand-over without progress for this long is trouble. Its calls have begun to time out."""
+BUSIEST_MAX = 10
+
+_SERVERS = (
+    f"The load is the handlers' time in {PERIOD_S:g} s, which the leader evens out over minutes."
+    " A server's own page shows its hottest keys to an admin."
+)
+_SLOTS = "A slot's load is given as a share of the whole service's."
+_MOVES = "Those of the present leader."
+
+
+class Holds:
+    """Since when each holder has had the same slots. One thread notes, and any may read."""
+
+    def __init__(self) -> None:
+        self._since_s: dict[str, dict[tuple[str, int], float]] = {}  # by address, service and slots
+
+    def note(self, changes: Iterable[RowChange], now_s: float) -> None:
+        """Take the changes between two maps."""
+        for address, _, row in changes:
+            earlier = self._since_s.pop(address, {})
+            grants = grants_in(row.tags if row else ()).items()
+            if holds := [(service, each.held) for service, each in grants if each.held]:
+                self._since_s[address] = {each: earlier.get(each, now_s) for each in holds}
+
+    def trouble(self, served: MapState, now_s: float) -> Iterator[Trouble]:
+        """Yield a row for each server that has slots which it neither serves nor releases."""
+        found = {
+            (service, address): f"It has not handed over {counted(slots.bit_count(), 'slot')} for"
+            f" {now_s - since_s:.0f} s."
+            for address, holds in self._since_s.copy().items()
+            for (service, slots), since_s in holds.items()
+            if now_s - since_s >= STALLED_S
+        }
+        for row in served.rows.copy().values():
+            for service, grant in grants_in(row.tags).items() if has_ownership(row.tags) else ():
+                is_silent = row.state is ServerState.SUSPECT
+                if (is_silent or not grant.wanted) and (
+                    count := _owned(served, service)[row.address]
+                ):
+                    why = "It no longer reports" if is_silent else "It stops or is not ready"
+                    text = f"{why}, and no other server has its {counted(count, 'slot')}."
+                    found[service, row.address] = text
+        for (service, address), text in found.items():
+            yield Trouble(service, address, Kind.UNSERVED, text, service_url(service))
+
+
+def _owned(served: MapState, service: str) -> Counter[str]:
+    table = served.tables.get(service)
+    return Assigned(table.members, table.owners).count_by_owner() if table else Counter()
+
+
+def key_tables(
+    served: MapState,
+    service: str,
+    figures: Figures,
+    moves: Iterable[SlotMove],
+    links: Mapping[str, str],
+) -> list[Table]:
+    """Return the tables for the page of a service; none unless it declares a key."""
+    table = served.tables.get(service)
+    members = [
+        e for e in (table.members if table else ()) if service in grants_in(served.rows[e].tags)
+    ]
+    if not members:
+        return []
+    loads = {each: it for each in members if (it := figures.slot_loads_of(service, each))}
+    percent = 100.0 / (sum(each.load for each in loads.values()) or 1.0)
+    largest = percent * max((each.load for each in loads.values()), default=0.0)
+    owned = _owned(served, service)
+    servers = [
+        (each, owned[each], it.values, Bar(round(percent * it.load, 1), largest))
+        if (it := loads.get(each))
+        else (each, owned[each], None, None)
+        for each in members
+    ]
+    slots = [row for each in loads.items() for row in _slot_rows(*each, percent)]
+    slots.sort(key=lambda row: -row[2])
+    moved = [
+        (round(each.age_s), each.slots, _names(each.givers), _names(each.takers), each.reason)
+        for each in moves
+        if each.service == service
+    ]
+    return [
+        Table("keys", "address slots keys_in_memory load_percent", servers, _SERVERS, links),
+        Table(
+            "busiest_slots",
+            "slot address load_percent calls_per_s mean_ms",
+            slots[:BUSIEST_MAX],
+            _SLOTS,
+            links,
+        ),
+        Table("slot_moves", "age_s slots from to reason", moved, _MOVES),
+    ]
+
+
+def _slot_rows(
+    address: str, loads: SlotLoads, percent: float
+) -> Iterator[tuple[int, str, float, float, float]]:
+    span_us = loads.span_us or 1
+    for slot, calls, work_us in loads.busiest():
+        share, rate = percent * work_us / span_us, 1e6 * calls / span_us
+        yield slot, address, round(share, 2), round(rate, 1), work_us / 1000.0 / (calls or 1)
+
+
+def _names(addresses: Sequence[str]) -> tuple[str, ...]:
+    return (*addresses[:NAMED_MAX], *["and more"] * (len(addresses) > NAMED_MAX))

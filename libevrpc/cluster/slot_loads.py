@@ -1,0 +1,149 @@
+"""Measure the load of the slots of a service with a declared key, for the leader and for pages."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import struct
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+PERIOD_S = 5.0
+"""A report describes the last whole period of this length."""
+LISTED_MAX = 64
+"""Most slots that a report lists for one service. The others are summed up."""
+LISTED_IN_ALL_MAX = 512
+"""The same for all services of a server together."""
+CALL_S = 50e-6
+"""Added to the handler's time of each call, for about what the server spends on it besides."""
+CALL_S_MAX = PERIOD_S
+"""A longer call, such as a stream, counts with this time. It would hide all others."""
+
+_HEAD, _SLOT = struct.Struct("<6Q"), struct.Struct("<HQQ")
+
+
+class SlotLoads(NamedTuple):
+    """The calls of one service at one server in one period.
+
+    Attributes:
+        number: of the period, since the server's start.
+        span_us: its length.
+        calls: all that have ended in it, including those that waited for their key in vain.
+        work_us: the handlers' time that these calls ask for.
+        noise_us: the standard deviation of `work_us`, if calls arrive independently.
+        values: how many the server has in memory now.
+        listed: the slots with the most work, encoded.
+    """
+
+    number: int = 0
+    span_us: int = 0
+    calls: int = 0
+    work_us: int = 0
+    noise_us: int = 0
+    values: int = 0
+    listed: bytes = b""
+
+    @property
+    def load(self) -> float:
+        """How many handlers these calls keep busy."""
+        return self.work_us / (self.span_us or 1)
+
+    def busiest(self) -> Iterator[tuple[int, int, int]]:
+        """Yield the number, calls and `work_us` of each listed slot, the busiest first."""
+        return _SLOT.iter_unpack(self.listed)
+
+    def encode(self, services: int = 1) -> bytes:
+        """Return the bytes for a report with so many services."""
+        return _HEAD.pack(*self[:-1]) + self.listed[: LISTED_IN_ALL_MAX // services * _SLOT.size]
+
+    @classmethod
+    def decode(cls, data: bytes) -> SlotLoads | None:
+        """Read what `encode` has returned; return None for anything else."""
+        count, odd = divmod(len(data) - _HEAD.size, _SLOT.size)
+        if odd or not 0 <= count <= LISTED_MAX:
+            return None
+        return cls._make((*_HEAD.unpack_from(data), data[_HEAD.size :]))
+
+
+class HotKey(NamedTuple):
+    """The commonest key of a busy slot, which had at least `calls_per_s`."""
+
+    key: object
+    slot: int
+    calls_per_s: float
+
+
+@dataclass(slots=True)
+class _Tally:
+    """The calls of one slot in one period.
+
+    Attributes:
+        squares: the sum of the squared times.
+        missed: calls that have ended without a run, and are not among `calls`.
+        key, lead: the state of Boyer and Moore's majority vote, which needs no table of keys.
+    """
+
+    calls: int = 0
+    work_s: float = 0.0
+    squares: float = 0.0
+    missed: int = 0
+    key: object = None
+    lead: int = 0
+
+    @property
+    def demand(self) -> float:
+        """The multiple of its work that the slot would have had without missed calls."""
+        return 1.0 + self.missed / (self.calls or math.inf)
+
+
+class SlotMeter:
+    """Counts the calls of one service by slot.
+
+    Any thread may count. There is no lock for that, since a rare lost call does not matter.
+
+    Attributes:
+        hot_keys: those of the last whole period.
+    """
+
+    def __init__(self, now_s: float) -> None:
+        self.hot_keys: list[HotKey] = []
+        self._tallies: dict[int, _Tally] = {}
+        self._began_s = now_s
+        self._last = SlotLoads()
+
+    def count(self, slot: int, key: object, took_s: float) -> None:
+        """Count a call whose handler is done."""
+        tally = self._tallies.get(slot) or self._tallies.setdefault(slot, _Tally())
+        took_s = CALL_S + (took_s if took_s < CALL_S_MAX else CALL_S_MAX)
+        tally.calls += 1
+        tally.work_s += took_s
+        tally.squares += took_s * took_s
+        if tally.lead <= 0:
+            tally.key = key
+        tally.lead += 1 if tally.key == key else -1
+
+    def count_missed(self, slot: int) -> None:
+        """Count a call that has found all workers of its key busy, and has never run."""
+        self._tallies.setdefault(slot, _Tally()).missed += 1
+
+    def last_period(self, now_s: float) -> SlotLoads:
+        """Return the last whole period, after ending the present one if it is due. One thread."""
+        span_s = now_s - self._began_s
+        if span_s < PERIOD_S:
+            return self._last
+        ended, self._tallies, self._began_s = self._tallies, {}, now_s
+        tallies = ended.copy()  # Another thread may still add to it.
+        work_us = {slot: round(1e6 * each.work_s * each.demand) for slot, each in tallies.items()}
+        busiest = heapq.nlargest(LISTED_MAX, work_us, key=work_us.__getitem__)
+        listed = [(slot, tallies[slot]) for slot in busiest]
+        self.hot_keys = [HotKey(e.key, slot, e.lead / span_s) for slot, e in listed if e.lead > 0]
+        self._last = SlotLoads(
+            self._last.number + 1,
+            round(1e6 * span_s),
+            sum(each.calls + each.missed for each in tallies.values()),
+            sum(work_us.values()),
+            round(1e6 * math.sqrt(sum(each.squares * each.demand for each in tallies.values()))),
+            listed=b"".join(_SLOT.pack(at, e.calls + e.missed, work_us[at]) for at, e in listed),
+        )
+        return self._last

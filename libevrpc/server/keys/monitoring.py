@@ -1,0 +1,52 @@
+"""What /status and /metrics show of the services with a declared key."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from libevrpc.observe.metrics import Metric
+from libevrpc.protocols.http.report import Table
+from libevrpc.server.keys.service import KeyedService
+from libevrpc.server.keys.values import Counted
+
+HOT_KEYS_MAX, KEY_CHARS_MAX = 10, 200
+"""Of each service on the page."""
+
+_COUNTS = "Of this process. The counts are since its start."
+_HOT_KEYS = (
+    "The commonest key of each of the busiest slots of this process, in its last {:.0f} s."
+    " A key has at least this many calls, and all of them if it is its slot's only one."
+)
+_HIDDEN = "Keys are users' data, so only a reader in this server's setting admins sees them."
+
+
+def key_metrics(services: Sequence[KeyedService]) -> Iterator[Metric]:
+    """Yield the metrics, each by service."""
+    by = ("service",)
+    for counted in Counted:
+        counts = {(each.name,): each.slots.counts[counted] for each in services}
+        yield Metric("counter", f"server_{counted.name.lower()}_total", counted.value, by, counts)
+    values = {(each.name,): each.loads().values for each in services}
+    yield Metric("gauge", "server_keys_in_memory", "Values of all PerKeys", by, values)
+
+
+def key_tables(services: Sequence[KeyedService], is_admin: bool) -> list[Table]:
+    """Return the tables for /status. Only an admin's have keys."""
+    if not services:
+        return []
+    loads = [each.loads() for each in services]
+    rows = [
+        (each.name, of_each.values, *(each.slots.counts[counted] for counted in Counted))
+        for each, of_each in zip(services, loads, strict=True)
+    ]
+    hot = [
+        (each.name, f"{hot.key!s:.{KEY_CHARS_MAX}}", hot.slot, round(hot.calls_per_s, 1))
+        for each in (services if is_admin else ())
+        for hot in each.gate.meter.hot_keys[:HOT_KEYS_MAX]
+    ]
+    note = _HOT_KEYS.format(max(each.span_us for each in loads) / 1e6) if is_admin else _HIDDEN
+    columns = "service keys_in_memory loads saves failed_saves abandoned forwarded"
+    return [
+        Table("keys", columns, rows, _COUNTS),
+        Table("hottest_keys", "service key slot calls_per_s", hot, note),
+    ]

@@ -1,0 +1,193 @@
+"""What an operator sees of a service with a declared key, and how real servers follow the load."""
+
+import json
+import threading
+import urllib.request
+from base64 import b64encode
+from zlib import crc32
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+import libevrpc
+from libevrpc.balancing.slots import KEY_SLOTS
+from libevrpc.cli.main import main
+from libevrpc.config.credentials import write_secret
+from unit_test.support.fleets import KEYS, Counter, Fleet, counting, keys_of, owners_among
+from unit_test.support.rpc import WAIT_S, wait_until
+
+pytestmark = pytest.mark.live
+
+SERVICE = "Counter"
+OPS, SHOP = "a" * 64, "b" * 64
+
+
+@pytest.fixture(autouse=True)
+def _short_periods(monkeypatch):
+    monkeypatch.setattr("libevrpc.cluster.slot_loads.PERIOD_S", 0.3)
+
+
+def read(address, path, accept="application/json", context=None, **headers):
+    url = f"http{'s' * bool(context)}://{address}{path}"
+    request = urllib.request.Request(url, headers={"Accept": accept, **headers})
+    with urllib.request.urlopen(request, timeout=WAIT_S, context=context) as page:
+        return json.load(page) if "json" in accept else page.read().decode()
+
+
+def center_of(fleet, number=1):
+    return fleet.target.removeprefix("center://").split(",")[number - 1]
+
+
+def metrics_of(service):
+    families = text_string_to_metric_families(read(service.address, "/metrics", "text/plain"))
+    samples = (each for family in families for each in family.samples)
+    return {
+        each.name.removeprefix("libevrpc_server_"): each.value
+        for each in samples
+        if each.labels == {"service": SERVICE}
+    }
+
+
+def test_metrics_count_loads_saves_failures_and_forwarded_calls(fleet, store):
+    one, other = fleet.serve(Counter(store), drain_s=0.3), fleet.serve(Counter(store))
+    owners = owners_among(fleet.client().proxy(Counter).where, one, other)
+    kept, broken = keys_of(one, owners)[:2]
+    before = metrics_of(other)["calls_forwarded_total"]
+    for key in (kept, broken, kept):
+        fleet.client(other.address).proxy(Counter).add(key)
+    assert metrics_of(other)["calls_forwarded_total"] == before + 3
+    wait_until(lambda: metrics_of(one)["keys_in_memory"] == 2)
+    store.before_save = lambda key: 1 / (key != broken)
+    one.server.drain()
+    wait_until(lambda: metrics_of(one)["keys_abandoned_total"] == 1)
+    names = "key_loads_total", "key_saves_total", "key_failed_saves_total", "keys_in_memory"
+    assert list(map(metrics_of(one).get, names)) == [2, 1, 1, 0]
+
+
+def test_only_an_admin_sees_keys(tmp_path, store):
+    tokens = tmp_path / "tokens"
+    write_secret(tokens, "", f"# name: shop\n{SHOP}\n# name: ops\n{OPS}")
+    key = "<b>ada</b>"
+    with libevrpc.RpcServer("127.0.0.1:0", token_file=str(tokens), admins=["ops"]) as server:
+        server.add_object(Counter(store))
+        with libevrpc.RpcClient(server.address, token_file=str(tokens)) as client:
+
+            def seen_by(token, accept="application/json"):
+                client.proxy(Counter).add(key)
+                return read(server.address, "/status", accept, Authorization=f"Bearer {token}")
+
+            wait_until(lambda: seen_by(OPS)["hottest_keys"])
+            assert seen_by(SHOP)["hottest_keys"] == []
+            assert seen_by(SHOP)["keys"][0]["keys_in_memory"] == 1
+            assert "ada" not in seen_by(SHOP, "text/html")
+            password = {"Authorization": "Basic " + b64encode(f":{OPS}".encode()).decode()}
+            escaped = "&lt;b&gt;ada&lt;/b&gt;"
+            wait_until(
+                lambda: (
+                    seen_by(OPS)
+                    and escaped in read(server.address, "/status", "text/html", **password)
+                )
+            )
+
+
+def test_the_page_of_a_service_shows_loads_and_moves_at_every_center(tmp_path, store):
+    with Fleet(tmp_path, 3) as fleet:
+        one = fleet.serve(Counter(store))
+        counter = fleet.client().proxy(Counter)
+        owners_among(counter.where, one)
+        other = fleet.serve(Counter(store))
+        key = keys_of(other, owners_among(counter.where, one, other))[0]
+        slot = crc32(key.encode()) % KEY_SLOTS
+        for number in fleet.centers:
+            page = {}
+
+            def shows_the_load(page=page, number=number):
+                counter.add(key)
+                page.update(read(center_of(fleet, number), f"/service?name={SERVICE}"))
+                return [e["slot"] for e in page["busiest_slots"]] == [slot] and page["slot_moves"]
+
+            wait_until(shows_the_load)
+            [row] = [each for each in page["keys"] if each["address"] == other.address]
+            assert list(row.values())[1:] == [KEY_SLOTS // 2, 1, 100.0]
+            [move] = page["slot_moves"]
+            assert list(move.values())[1:] == [
+                KEY_SLOTS // 2,
+                [one.address],
+                [other.address],
+                f"{other.address} has joined",
+            ]
+            assert key not in read(
+                center_of(fleet, number), f"/service?name={SERVICE}", "text/html"
+            )
+
+
+def test_status_names_the_owner_of_a_key(fleet, store, capsys):
+    services = fleet.serve(Counter(store)), fleet.serve(Counter(store))
+    owners = owners_among(fleet.client().proxy(Counter).where, *services)
+    for key in (keys_of(each, owners)[0] for each in services):
+        assert main(["status", center_of(fleet), "--key", key, "--json"]) == 0
+        [row] = json.loads(capsys.readouterr().out)["key_owners"]
+        assert (row["service"], row["owner"]) == (SERVICE, owners[key].address)
+    assert main(["status", center_of(fleet), "--key", KEYS[0], "--service", SERVICE]) == 0
+    assert owners[KEYS[0]].address in capsys.readouterr().out
+    assert main(["status", center_of(fleet), "--key", "", "--service", "Other"]) == 1
+    assert f"services: {SERVICE}" in capsys.readouterr().err
+    assert main(["status", center_of(fleet), "--key", "ada", "--check"]) == 2
+
+
+def test_a_slot_that_stays_unserved_is_trouble(fleet, store, pool, monkeypatch):
+    monkeypatch.setattr("center.monitoring.keys.STALLED_S", 0.3)
+    one, other = fleet.serve(Counter(store), drain_s=50), fleet.serve(Counter(store))
+    counter = fleet.client().proxy(Counter)
+    call = pool.submit(counter.block, keys_of(one, owners_among(counter.where, one, other))[0])
+    wait_until(lambda: one.entered)
+
+    def trouble():
+        return [
+            (each["service"], each["server"], each["kind"], each["text"].partition(" for ")[0])
+            for each in read(center_of(fleet), "/cluster")["trouble"]
+        ]
+
+    assert trouble() == []
+    one.server.drain()
+    row = SERVICE, one.address, "unserved keys", "It has not handed over 1 slot"
+    wait_until(lambda: trouble() == [row], what=trouble)
+    one.release.set()
+    assert call.result() == 1
+    wait_until(lambda: not trouble())
+
+
+@libevrpc.service(key="user")
+class Naps(Counter):
+    def nap(self, user: str) -> int:
+        self.entered.append(user)
+        self.release.wait(0.03)
+        running = self.entered.count(user)
+        self.entered.remove(user)
+        return running
+
+
+@pytest.mark.slow
+def test_a_hot_key_gets_a_server_and_all_its_workers_and_no_count_is_lost(
+    fleet, store, pool, monkeypatch
+):
+    for name, value in (("PERIOD_S", 0.3), ("LOOK_S", 0.0), ("TRANSIT_S", 0.0), ("RETRY_S", 0.0)):
+        monkeypatch.setattr(f"center.core.key_loads.{name}", value)
+    services = [fleet.serve(Naps(store), workers=3) for _ in range(3)]
+    naps = fleet.client().proxy(Naps)
+    hot_server = owners_among(naps.where, *services, keys=(*KEYS, "hot"))["hot"]
+    most, ended = [0], threading.Event()
+
+    def call_hot_key():
+        while not ended.is_set():
+            most.append(naps.nap("hot"))
+
+    callers = [pool.submit(call_hot_key) for _ in range(6)]
+    try:
+        with counting(naps.add):
+            wait_until(lambda: max(most) == 3, 45.0)
+    finally:
+        ended.set()
+    assert [each.result() for each in callers] == [None] * 6
+    assert naps.where("hot") == hot_server.address
+    assert hot_server.address not in set(map(naps.where, KEYS))
