@@ -197,7 +197,8 @@ class ServerSettings(Settings):
     admins: tuple[str, ...] = rules.setting(
         (),
         "names of the tokens or client certificates that may run `libevrpc drain`, `resume`,"
-        " `weight` and `share`. If empty, the server refuses these commands",
+        " `weight` and `share`, and see the hottest keys on /status. If empty, the server refuses"
+        " these commands",
     )
     ready_check_s: float = rules.span(1.0, "how often the `ready_check` function is called", 0.01)
     reuse_port: bool = rules.setting(

@@ -91,7 +91,7 @@ class ServerArguments(TypedDict, total=False):
     adapt_weight: bool | None
     """Let the centers adjust the server's weight to its load. If false, the weight is fixed, so load changes do not move its keys."""
     admins: str | Sequence[str] | None
-    """Names of the tokens or client certificates that may run `libevrpc drain`, `resume`, `weight` and `share`. If empty, the server refuses these commands."""
+    """Names of the tokens or client certificates that may run `libevrpc drain`, `resume`, `weight` and `share`, and see the hottest keys on /status. If empty, the server refuses these commands."""
     ready_check_s: float | None
     """How often the `ready_check` function is called."""
     reuse_port: bool | None

@@ -60,3 +60,14 @@ def test_state_by_key_is_measured() -> None:
     assert run.returncode == 0, run.stderr
     figures = json.loads(run.stdout)
     assert min(figures[e] for e in ("by_key_to_unkeyed", "forwarded_to_direct", "move_max_ms")) > 0
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_a_rolling_deploy_with_keys_is_measured() -> None:
+    command = [sys.executable, str(TOOLS / "bench" / "skew.py"), "--seconds", "4"]
+    run = subprocess.run([*command, "--scenarios", "deploy_at_80"], capture_output=True, timeout=55)
+    assert run.returncode == 0, run.stderr
+    figures = json.loads(run.stdout)
+    assert figures["loads_for_each_key"] > 0
+    assert figures["keys_with_outdated_state"] == 0

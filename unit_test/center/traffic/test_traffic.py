@@ -35,7 +35,7 @@ WITHOUT_FAULTS = {"zones", "hot-key", "cached-key", "bursts", "long-calls"}
 SLOWER = {"fails-80", "slow-80", "hangs-80", "recovers-80"}
 """The baseline loses the calls of the troubled server, whereas the defaults queue them elsewhere.
 So their successful calls are more, but slower."""
-FAILING_SHARES = {"restart-80": 0.15, "long-calls-80": 0.015}
+FAILING_SHARES = {"restart-80": 0.01, "long-calls-80": 0.015}
 """Where edition 0.4 fails more calls than the baseline; the manual has the causes."""
 
 
@@ -126,6 +126,13 @@ def test_at_high_load_edition_0_4_fails_few_calls(name):
         failed_max += FAILING_SHARES.get(name, 0) * each.defaults.calls
         assert each.defaults.failed <= failed_max, each.setup[1:]
         assert each.holds or name in {*SLOWER, *FAILING_SHARES}, each.setup[1:]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("servers", [2, 4])
+def test_a_rolling_restart_at_high_load_fails_at_most_one_percent_of_the_calls(servers):
+    for each in compare(SCENARIOS["restart-80"], servers, range(2), clients=[50]):
+        assert each.defaults.failed <= 0.01 * each.defaults.calls, each.setup[1:]
 
 
 # -- the rules of 0.2.0 ---------------------------------------------------------------
