@@ -40,10 +40,12 @@ def plot() -> str:
         )
     for at_s in range(0, SPAN_S + 1, 30):
         parts.append(f'<text x="{_x(at_s)}" y="{_y(-0.09)}" text-anchor="middle">{at_s} s</text>')
-    for at_s, slots in run.moves:
-        parts.append(f'<path d="M{_x(at_s)} {TOP}v{HEIGHT}" stroke="black" stroke-dasharray="4"/>')
+    for moved_s, slots in run.moves:
+        parts.append(
+            f'<path d="M{_x(moved_s)} {TOP}v{HEIGHT}" stroke="black" stroke-dasharray="4"/>'
+        )
         label = f"The leader moves {len(slots)} of 4,096 slots"
-        parts.append(f'<text x="{_x(at_s + 1.5)}" y="{_y(1.1)}">{label}</text>')
+        parts.append(f'<text x="{_x(moved_s + 1.5)}" y="{_y(1.1)}">{label}</text>')
     for seat, colour in enumerate(COLOURS):
         loads = [each[seat] for each in run.offered]
         points = " ".join(
