@@ -112,7 +112,9 @@ def _noise_of(periods: Sequence[_Period]) -> float:
 def _present(periods: Sequence[_Period]) -> _Estimate:
     """Return the estimate over many periods, or over the last ones if the load has changed."""
     long, short = _Estimate.of(periods[-PERIODS_MAX:]), _Estimate.of(periods[-PERIODS_MIN:])
-    return long if abs(long.load - short.load) <= 3.0 * _noise_of(short.periods) else short
+    # The noise is that of the long time: a few periods with few calls by chance would seem exact.
+    noise = _noise_of(long.periods) * math.sqrt(len(long.periods) / PERIODS_MIN)
+    return long if abs(long.load - short.load) <= DEVIATIONS * noise else short
 
 
 class LoadWatch:

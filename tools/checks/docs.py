@@ -54,6 +54,8 @@ EXAMPLES = {"get_count", "long_name"}
 MONITORS = (
     "center/monitoring/monitor.py",
     "libevrpc/server/monitoring/monitor.py",
+    "libevrpc/server/keys/monitoring.py",
+    "libevrpc/server/keys/values.py",
     "libevrpc/net/expiry.py",
 )
 """The files that name the metrics, without their prefix."""

@@ -25,7 +25,7 @@ def key_metrics(services: Sequence[KeyedService]) -> Iterator[Metric]:
     by = ("service",)
     for counted in Counted:
         counts = {(each.name,): each.slots.counts[counted] for each in services}
-        yield Metric("counter", f"server_{counted.name.lower()}_total", counted.value, by, counts)
+        yield Metric("counter", *counted.value, by, counts)
     values = {(each.name,): each.loads().values for each in services}
     yield Metric("gauge", "server_keys_in_memory", "Values of all PerKeys", by, values)
 

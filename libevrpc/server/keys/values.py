@@ -38,13 +38,13 @@ thousands of saves, which must not take all connections of a database."""
 
 
 class Counted(Enum):
-    """What a service counts. The names make those of the metrics, and the values describe them."""
+    """What a service counts, as the name and description of its metric."""
 
-    KEY_LOADS = "Calls of load"
-    KEY_SAVES = "Calls of save that succeeded"
-    KEY_FAILED_SAVES = "Calls of save that raised"
-    KEYS_ABANDONED = "Values dropped in a failed hand-over"
-    CALLS_FORWARDED = "Calls passed to the owner of their key"
+    KEY_LOADS = "server_key_loads_total", "Runs of load"
+    KEY_SAVES = "server_key_saves_total", "Runs of save that succeeded"
+    KEY_FAILED_SAVES = "server_key_failed_saves_total", "Runs of save that raised an exception"
+    KEYS_ABANDONED = "server_keys_abandoned_total", "Values dropped without their save"
+    CALLS_FORWARDED = "server_calls_forwarded_total", "Calls passed to the owner of their key"
 
 
 class Slots:
