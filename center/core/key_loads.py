@@ -1,7 +1,7 @@
 """Decide from the servers' reports when the slots of a service with a declared key should move.
 
-A move saves and loads state. So a server must be busy, and above its share of the load for a while
-and beyond chance. `key_moves.py` then chooses the slots.
+A move saves and loads state. So the servers must be busy, and one must be far from its share of the
+load for a while and beyond chance. `key_moves.py` then chooses the slots.
 
 An estimate near a threshold would cross it at some random later time. So an excess is judged
 strictly only while it is new; one that has been tolerated for minutes has to be far larger.
@@ -12,11 +12,12 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from statistics import median_high
 from typing import NamedTuple
 
 from center.core.costs import DEVIATIONS, FULL_LOAD
 from center.core.evidence import Evidence
-from center.core.key_moves import SLACK, TOLERANCE, Move, Share, evening_moves
+from center.core.key_moves import SLACK, TOLERANCE, Move, ServerLoad, balancing_moves
 from center.core.weights import ServerWeight
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.cluster.slot_loads import PERIOD_S, SlotLoads
@@ -25,11 +26,11 @@ __all__ = ["LoadWatch"]
 
 LOOK_S = 3.0
 """How often the reports are read. It is less than PERIOD_S, so that no period is missed."""
-TRANSIT_S = 2.0
-"""A period may have ended this long before the leader can read it."""
+PAUSE_S = PERIOD_S + 2.0
+"""After a move, no report is read for this long. The next period then lies mostly after it."""
 PERIODS_MIN, PERIODS_MAX = 5, 24
-"""An estimate covers so many periods. Their scatter counts as chance, so an excess in all but one
-of PERIODS_MIN is still within DEVIATIONS."""
+"""An estimate covers so many periods. Their scatter counts as chance, so a burst that is shorter
+than PERIODS_MIN periods moves nothing."""
 BUSY, BUSY_FOR_LONG = 0.5, 0.7
 """The utilisation from which a new excess moves slots, and that for an old excess."""
 CALM = 0.4
@@ -37,6 +38,8 @@ CALM = 0.4
 WIDE_TOLERANCE = 1.25
 """Replaces TOLERANCE for an old excess, and where no slot is hot, so that many would have to move.
 A few thousand evenly used keys differ by more than TOLERANCE through their hashes alone."""
+UNDER = 0.6
+"""A server with less of its share gets slots, even if each other one has only a little too much."""
 HOT = 0.05
 """A slot with this part of its server's load is hot."""
 FAILED_MAX = 0.5
@@ -109,7 +112,7 @@ def _noise_of(periods: Sequence[_Period]) -> float:
     return math.hypot(*[each.noise for each in periods]) / len(periods)
 
 
-def _present(periods: Sequence[_Period]) -> _Estimate:
+def _estimate_of_now(periods: Sequence[_Period]) -> _Estimate:
     """Return the estimate over many periods, or over the last ones if the load has changed."""
     long, short = _Estimate.of(periods[-PERIODS_MAX:]), _Estimate.of(periods[-PERIODS_MIN:])
     # The noise is that of the long time: a few periods with few calls by chance would seem exact.
@@ -122,29 +125,25 @@ class LoadWatch:
 
     Attributes:
         look_s: when to call `look` next.
-        over: the servers for which to call `moves`.
+        uneven: the servers that are far from their share. If there are any, call `moves`.
     """
 
     def __init__(self) -> None:
         self.look_s = -math.inf
-        self.over: list[str] = []
+        self.uneven: list[str] = []
         self._periods: dict[str, deque[_Period]] = {}
         self._servers: Mapping[str, ServerWeight] = {}
-        self._present: dict[str, _Estimate] = {}
+        self._estimates: dict[str, _Estimate] = {}
         self._scales: dict[str, float] = {}
-        self._planned: dict[str, float] = {}  # the loads that the last moves were to leave
-        self._expected: dict[str, float] = {}  # the same, of each server since its last move
         self._search_s = -math.inf
         self._moved_s: dict[int, float] = {}  # by slot
 
     def restart(self, servers: Iterable[str], now_s: float) -> None:
         """Forget the loads of the servers whose slots have changed."""
-        self._expected = {a: each for a, each in self._expected.items() if a in self._periods}
         for address in servers:
             self._periods.pop(address, None)
-            self._expected[address] = self._planned.get(address, 0.0)
-        self._planned, self.over = {}, []
-        self.look_s = now_s + PERIOD_S + TRANSIT_S
+        self.uneven = []
+        self.look_s = now_s + PAUSE_S
 
     def look(
         self,
@@ -154,7 +153,7 @@ class LoadWatch:
         now_s: float,
     ) -> None:
         """Read the reports of the servers with slots, of which those that are `alone` have one."""
-        self.look_s, self._servers, self.over = now_s + LOOK_S, servers, []
+        self.look_s, self._servers, self.uneven = now_s + LOOK_S, servers, []
         earlier, self._periods = self._periods, {}
         for address, known in servers.items():
             if known.adapts and (loads := loads_of(address)) and loads.span_us:
@@ -166,17 +165,46 @@ class LoadWatch:
         is_known = all(len(each) >= PERIODS_MIN for each in self._periods.values())
         if not (is_busy and is_known and now_s >= self._search_s):
             return
-        self._present = present = {a: _present(list(each)) for a, each in self._periods.items()}
-        weights = {address: servers[address].rating.configured for address in present}
-        self._scales = scales = _scales(present, weights)
-        scaled = {address: each.load * scales[address] for address, each in present.items()}
-        level = _level(scaled, weights, [each for each in alone if each in present])
-        self.over = [
-            address
-            for address, each in present.items()
-            if address not in alone
-            and self._is_over(address, each, level * weights[address] / scales[address])
-        ]
+        estimates = {a: _estimate_of_now(list(each)) for a, each in self._periods.items()}
+        weights = {address: servers[address].rating.configured for address in estimates}
+        self._estimates, self._scales = estimates, _scales(estimates, weights)
+        scaled = {address: each.load * self._scales[address] for address, each in estimates.items()}
+        level = _level(scaled, weights, [each for each in alone if each in estimates])
+        usual = median_high(each.utilisation for each in estimates.values())
+        for address in estimates:
+            share = level * weights[address] / self._scales[address]
+            is_over = address not in alone and self._is_over(address, share)
+            if is_over or self._is_under(address, share, usual):
+                self.uneven.append(address)
+
+    def _is_over(self, address: str, share: float) -> bool:
+        """Return whether a server's load exceeds its share by enough to move slots."""
+        now = self._estimates[address]
+        certain = now.load - DEVIATIONS * now.deviation
+        if certain <= TOLERANCE * share or now.utilisation < BUSY:
+            return False
+        if certain > WIDE_TOLERANCE * share:
+            return now.utilisation >= BUSY_FOR_LONG or self._has_changed(address)
+        last = now.periods[-1].loads
+        has_hot_slot = any(work_us >= HOT * last.work_us for _, _, work_us in last.busiest())
+        return has_hot_slot and self._has_changed(address)
+
+    def _is_under(self, address: str, share: float, usual_utilisation: float) -> bool:
+        """Return whether a server has far too little, as when its hot key has cooled."""
+        now = self._estimates[address]
+        if now.load + DEVIATIONS * now.deviation >= UNDER * share or usual_utilisation < BUSY:
+            return False
+        is_empty = now.load < UNDER / 2.0 * share
+        return (is_empty and usual_utilisation >= BUSY_FOR_LONG) or self._has_changed(address)
+
+    def _has_changed(self, address: str) -> bool:
+        """Return whether a server's load differs from that of the minutes before, or may."""
+        earlier = list(self._periods[address])[:-PERIODS_MAX]
+        if len(earlier) < PERIODS_MIN:
+            return True
+        now, was = self._estimates[address], _Estimate.of(earlier)
+        chance = DEVIATIONS * math.hypot(now.deviation, was.deviation)
+        return abs(now.load - was.load) > chance + SLACK * was.load
 
     def moves(
         self, owned: Mapping[str, list[int]], now_s: float
@@ -187,60 +215,44 @@ class LoadWatch:
             owned: the slots of each server.
             now_s: the time.
         """
-        over, self.over, self._search_s = self.over, [], now_s + RETRY_S
-        shares = {a: self._share_of(a, owned[a]) for a in self._present if owned.get(a)}
-        loads = {address: each.load for address, each in shares.items()}
-        if not any(map(loads.get, over)):
+        servers = {a: self._load_of(a, owned[a]) for a in self._estimates if owned.get(a)}
+        uneven = [servers[each] for each in self.uneven if each in servers]
+        self.uneven, self._search_s = [], now_s + RETRY_S
+        total = sum(each.load for each in servers.values())
+        if not total:
             return [], {}
-        level = sum(loads.values()) / sum(each.weight for each in shares.values())
-        for address, each in shares.items():
+        level = total / sum(each.weight for each in servers.values())
+        ratios = {address: each.load / each.weight / level for address, each in servers.items()}
+        only_fills = all(ratios[each.address] < UNDER for each in uneven)
+        for address, each in servers.items():
             # A server that fails its calls at once, or whose handlers hang, reports little work.
-            is_full = self._present[address].utilisation >= FULL_LOAD
+            is_full = self._estimates[address].utilisation >= FULL_LOAD
             is_failing = self._servers[address].rating.health.value < 1.0
-            each.takes = each.load > level * each.weight or not (is_full or is_failing)
+            each.takes = ratios[address] > 1.0 or not (is_full or is_failing)
+            if only_fills:  # All others give a little, however uncertain their own excess is.
+                each.takes &= each in uneven
+                each.margin = 0.0
         self._moved_s = {
             slot: at_s for slot, at_s in self._moved_s.items() if now_s < at_s + STAY_S
         }
-        moves = evening_moves(list(shares.values()), self._moved_s)
-        relieved = (shares[each] for each in over if each in shares)
-        if not any(
-            len(e.slots) == 1 or e.load < (1.0 - SLACK) * loads[e.address] for e in relieved
-        ):
+        moves = balancing_moves(list(servers.values()), self._moved_s)
+        changes = (abs(e.load / e.weight / level - ratios[e.address]) for e in uneven)
+        has_isolated = any(len(e.slots) == 1 < len(owned[e.address]) for e in uneven)
+        if not has_isolated and max(changes, default=0.0) < SLACK:
             return [], {}
         del moves[MOVES_MAX - sum(now_s < at_s + MOVES_S for at_s in self._moved_s.values()) :]
-        self._planned = {
-            address: each.load / self._scales[address]
-            for address, each in shares.items()
-            if moves and self._moved_s.keys().isdisjoint(each.slots)  # else more may follow
-        }
         self._moved_s |= {move.slot: now_s for move in moves}
-        return moves, {address: loads[address] / e.weight / level for address, e in shares.items()}
+        return moves, ratios
 
-    def _share_of(self, address: str, owned: list[int]) -> Share:
-        estimate, scale = self._present[address], self._scales[address]
-        return Share(
+    def _load_of(self, address: str, owned: list[int]) -> ServerLoad:
+        estimate, scale = self._estimates[address], self._scales[address]
+        return ServerLoad(
             address,
             self._servers[address].rating.configured,
             {slot: load * scale for slot, load in estimate.slots(owned).items()},
             margin=DEVIATIONS / 2.0 * estimate.deviation * scale,
             gives=estimate.utilisation >= CALM,
         )
-
-    def _is_over(self, address: str, now: _Estimate, share: float) -> bool:
-        """Return whether a server's load exceeds its share by enough to move slots."""
-        certain = now.load - DEVIATIONS * now.deviation
-        if certain <= TOLERANCE * share or now.utilisation < BUSY:
-            return False
-        is_new = certain > self._expected.get(address, 0.0)
-        if len(earlier := list(self._periods[address])[:-PERIODS_MAX]) >= PERIODS_MIN:
-            was = _Estimate.of(earlier)
-            chance = DEVIATIONS * math.hypot(now.deviation, was.deviation)
-            is_new = now.load - chance > (1.0 + SLACK) * was.load
-        last = now.periods[-1].loads
-        has_hot_slot = any(work_us >= HOT * last.work_us for _, _, work_us in last.busiest())
-        if certain > WIDE_TOLERANCE * share:
-            return is_new or now.utilisation >= BUSY_FOR_LONG
-        return is_new and has_hot_slot
 
 
 def _level(loads: Mapping[str, float], weights: Mapping[str, float], alone: list[str]) -> float:
@@ -253,14 +265,14 @@ def _level(loads: Mapping[str, float], weights: Mapping[str, float], alone: list
     return load / weight
 
 
-def _scales(present: Mapping[str, _Estimate], weights: Mapping[str, float]) -> dict[str, float]:
+def _scales(estimates: Mapping[str, _Estimate], weights: Mapping[str, float]) -> dict[str, float]:
     """Return for each server the factor that makes its handlers' time comparable.
 
     A server may have a higher weight because it is faster. Its shorter calls must not count twice,
     so they are scaled up to those of the lowest weight, but by no more than the weights differ.
     """
     calls, work_us = Counter[float](), Counter[float]()
-    for address, estimate in present.items():
+    for address, estimate in estimates.items():
         calls[weights[address]] += sum(each.loads.calls for each in estimate.periods)
         work_us[weights[address]] += sum(each.loads.work_us for each in estimate.periods)
     call_us = {weight: (work_us[weight] or 1) / (calls[weight] or 1) for weight in calls}

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-__all__ = ["TOLERANCE", "Move", "Share", "evening_moves"]
+__all__ = ["TOLERANCE", "Move", "ServerLoad", "balancing_moves"]
 
 TOLERANCE = 1.1
 """A load up to this multiple of a server's share is even enough."""
@@ -34,7 +34,7 @@ class Move(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Share:
+class ServerLoad:
     """One server during the choice. Loads have any common unit.
 
     Attributes:
@@ -57,7 +57,7 @@ class Share:
         self.load = sum(self.slots.values())
 
 
-def evening_moves(servers: Sequence[Share], fixed: Collection[int]) -> list[Move]:
+def balancing_moves(servers: Sequence[ServerLoad], fixed: Collection[int]) -> list[Move]:
     """Return the moves, the most useful first, and make them in `servers`.
 
     Args:
@@ -73,7 +73,7 @@ def evening_moves(servers: Sequence[Share], fixed: Collection[int]) -> list[Move
 class _Plan:
     """The moves so far. `_level` is the even load of a weight of 1, without the too hot slots."""
 
-    def __init__(self, servers: Sequence[Share], fixed: Collection[int]) -> None:
+    def __init__(self, servers: Sequence[ServerLoad], fixed: Collection[int]) -> None:
         self.moves: list[Move] = []
         self._servers = servers
         self._fixed = set(fixed)
@@ -110,7 +110,7 @@ class _Plan:
                     taker.gives = True
                     givers.append(taker)
 
-    def _rank_as_taker(self, server: Share, load: float) -> tuple[float, float]:
+    def _rank_as_taker(self, server: ServerLoad, load: float) -> tuple[float, float]:
         """Rank first the servers that can make room for a slot, and among them the least loaded."""
         large_load = (server.large_load + load) / server.weight
         return max(large_load, self._level), server.load / server.weight
@@ -131,7 +131,11 @@ class _Plan:
                 self._shed(giver, goal, giver in alone, takers)
 
     def _shed(
-        self, giver: Share, goal: float, is_alone: bool, takers: list[tuple[float, str, Share]]
+        self,
+        giver: ServerLoad,
+        goal: float,
+        is_alone: bool,
+        takers: list[tuple[float, str, ServerLoad]],
     ) -> None:
         for slot, load in sorted(giver.slots.items(), key=lambda each: -each[1]):
             taker = takers[0][2]
@@ -144,7 +148,7 @@ class _Plan:
             if is_due and self._move(slot, giver, taker):
                 heapq.heapreplace(takers, (taker.load / taker.weight, taker.address, taker))
 
-    def _move(self, slot: int, giver: Share, taker: Share) -> bool:
+    def _move(self, slot: int, giver: ServerLoad, taker: ServerLoad) -> bool:
         """Move a slot, unless it must stay or is the giver's last one."""
         if slot in self._fixed or len(giver.slots) == 1:
             return False

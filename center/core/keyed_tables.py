@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import struct
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
@@ -19,7 +19,7 @@ from itertools import chain
 from center.core.assignment import Assigned, AssignmentPolicy, assign
 from center.core.events import PlanRequest
 from center.core.key_loads import LoadWatch
-from center.core.loans import updated_loans, without_repaid
+from center.core.loans import Loans, updated_loans, without_repaid
 from center.core.map_patch import Table
 from center.core.map_state import MapState
 from center.core.move_log import MoveLog
@@ -125,7 +125,7 @@ class KeyedTables:
                 service.loads.look(
                     servers, alone, partial(self._loads_of, name), self._weights.now_s
                 )
-                if service.loads.over:
+                if service.loads.uneven:
                     due.add(name)
                 yield float(len(servers))
 
@@ -141,7 +141,7 @@ class KeyedTables:
         service.factors = {address: grant.factor for address, grant in before.items()}
         table, is_settled = self._table(old, name, before)
         reasons: Mapping[str, str] = {}
-        if service.loads.over and service.settled and not any(e.held for e in before.values()):
+        if service.loads.uneven and service.settled and not any(e.held for e in before.values()):
             table, reasons = self._evened(table, service)
         moves = _moves(old, table) if old is not None and before and old is not table else {}
         if moves:
@@ -175,7 +175,8 @@ class KeyedTables:
         before = None if old is None else Assigned(old.members, old.owners)
         if before is not None and grants:
             staying = {*suspects, *(each.entry.address for each in active)} or members
-            joining = sorted(filter(self._weights.has_joined_lately, up), key=lambda e: e.joined_s)
+            joining = [e for e in up if self._weights.has_joined_lately(e) and not e.share]
+            joining.sort(key=lambda each: each.joined_s)
             before = succession.apply(
                 before,
                 service.factors,
@@ -185,10 +186,11 @@ class KeyedTables:
                 self._weights.now_s,
             )
         _complete_factors(service.factors, active, claims)
-        starting = {
-            each.entry.address
+        starting = {  # with the part of their slots that they may have
+            address: ramp
             for each in up
-            if self._weights.is_starting(each) and each.entry.address not in succession.at_once
+            if (address := each.entry.address) not in succession.at_once
+            and (ramp := self._weights.ramp_of_slots(each, address in succession.predecessors)) < 1
         }
         weights = self._weights_of(active, starting, service.factors) | dict.fromkeys(suspects, 0.0)
         # A suspect could not hand over its slots, and a new leader lacks the configured weights.
@@ -197,14 +199,14 @@ class KeyedTables:
         is_steady = not (waits or starting) and service.settled == (old, weights)
         if old is not None and old.members == members and is_steady:
             return old, True
-        service.settled, service.loads.over = None, []
+        service.settled, service.loads.uneven = None, []
         weights = weights or dict.fromkeys(members, 1.0)  # nobody can take the slots
-        loans = succession.loans
+        loans: Loans = succession.loans
         if before is not None:
             loans = updated_loans(loans, before, weights, (), starting)
         policy = _ONLY_UNOWNED if waits else _AT_ONCE
         after = assign(before, weights, policy, loans=loans, slots=KEY_SLOTS)
-        succession.loans = left = without_repaid(loans) if after.repaid else loans
+        succession.loans = left = dict(without_repaid(loans) if after.repaid else loans)
         seat_of = {address: seat for seat, address in enumerate(members)}
         seats = [seat_of[address] for address in after.addresses]
         owners = _OWNERS.pack(*map(seats.__getitem__, _OWNERS.unpack(after.owners)))
@@ -216,20 +218,20 @@ class KeyedTables:
         return old, is_known
 
     def _weights_of(
-        self, servers: list[ServerWeight], starting: Collection[str], factors: Mapping[str, int]
+        self, servers: list[ServerWeight], ramps: Mapping[str, float], factors: Mapping[str, int]
     ) -> dict[str, float]:
         """Return the weights that give each server its number of slots."""
         weights = {}
         for each in servers:
             address = each.entry.address
-            ramp = self._weights.ramp_of_slots(each) if address in starting else 1.0
             if not each.share:
-                weights[address] = each.rating.configured * ramp * factors[address] / USUAL_FACTOR
+                factor = ramps.get(address, 1.0) * factors[address] / USUAL_FACTOR
+                weights[address] = each.rating.configured * factor
         shares = {each.entry.address: each.share for each in servers if each.share}
         whole = (sum(weights.values()) or 1.0) / max(1.0 - sum(shares.values()), REST_MIN)
         weights |= {address: share * whole for address, share in shares.items()}
         alone = [address for address in weights if not factors[address]]
-        one_slot = sum(weights.values()) / max(1, KEY_SLOTS - len(alone))
+        one_slot = (sum(weights.values()) or 1.0) / max(1, KEY_SLOTS - len(alone))
         return weights | dict.fromkeys(alone, one_slot)
 
     def _evened(self, table: Table, service: _Service) -> tuple[Table, dict[str, str]]:

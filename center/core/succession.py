@@ -10,21 +10,22 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from center.core.assignment import Assigned
-from center.core.loans import Loans
+from center.core.assignment import Assigned, Loan
+from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.cluster.ownership import USUAL_FACTOR
 
 __all__ = ["Succession"]
 
 VACANT_S = 300.0
 """A server that joins within this time of another one's leaving takes its place."""
+_NOBODY = ""
+"""Stands for the owner of the slots that a successor had, so that others get them back."""
 
 
 class _Vacancy(NamedTuple):
     """The place of a server that has left without a successor."""
 
     at_s: float
-    slots: int
     factor: int
     is_planned: bool
 
@@ -35,12 +36,12 @@ class Succession:
     Attributes:
         loans: those of the service's table.
         predecessors: by each server that has joined lately, the one whose place it has.
-        at_once: the successors that need no slow start. That of a crashed server keeps it, since
-            it may crash again.
+        at_once: the successors that need no slow start. The successor of a crashed server keeps
+            its slow start, since it may crash too.
     """
 
     def __init__(self) -> None:
-        self.loans: Loans = {}
+        self.loans: dict[str, Loan] = {}
         self.predecessors: dict[str, str] = {}
         self.at_once: set[str] = set()
         self._vacancies: dict[str, _Vacancy] = {}
@@ -71,22 +72,23 @@ class Succession:
         vacancies = {a: each for a, each in self._vacancies.items() if now_s < each.at_s + VACANT_S}
         for address in filter(owned.get, leaving):
             factor = factors.get(address, USUAL_FACTOR)
-            vacancies[address] = _Vacancy(now_s, owned[address], factor, address not in crashed)
+            vacancies[address] = _Vacancy(now_s, factor, address not in crashed)
         renamed = {}
         # A server that returns to its address has the first claim to its own place.
         for address in sorted(joining, key=lambda each: each not in vacancies):
             free = (each for each in reversed(vacancies) if each not in staying)
             predecessor = address if address in vacancies else next(free, "")
             # A server that has most of its slots already would have to give away as many.
-            fits = predecessor and 2 * owned[address] < vacancies[predecessor].slots
-            if fits and address not in self.predecessors:
+            is_new = 2 * owned[address] < KEY_SLOTS / len(staying)
+            if predecessor and is_new and address not in self.predecessors:
                 vacancy = vacancies.pop(predecessor)
                 self.predecessors[address] = predecessor
-                renamed[predecessor] = address
+                renamed |= {address: _NOBODY, predecessor: address}
                 factors.pop(predecessor, None)
                 factors[address] = vacancy.factor
                 if vacancy.is_planned or owned[predecessor]:
                     self.at_once.add(address)
         self._vacancies = {a: each for a, each in vacancies.items() if a not in staying}
         self.loans = {renamed.get(address, address): each for address, each in self.loans.items()}
+        self.loans.pop(_NOBODY, None)
         return Assigned(tuple(renamed.get(each, each) for each in table.addresses), table.owners)

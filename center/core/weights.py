@@ -165,14 +165,19 @@ class Weights:
         """Return whether a server has joined within about the time of a slow start."""
         return self.now_s - known.joined_s < self._policy.slow_start_s + self._policy.together_s
 
-    def ramp_of_slots(self, known: ServerWeight) -> float:
-        """Return the share of its slots of a declared key that a starting server may have.
+    def ramp_of_slots(self, known: ServerWeight, is_successor: bool) -> float:
+        """Return the part of its slots of a declared key that a server's slow start allows.
 
         It has none at first: if it replaces a server, it should get only the slots of that one.
         It grows once a second. Otherwise the plan that ends a hand-over would begin the next one.
         """
-        progress = math.floor(self.now_s - known.since_s) / self._policy.slow_start_s
-        return max(0.0, progress - SLOTS_WAIT) / (1.0 - SLOTS_WAIT)
+        wait_s = SLOTS_WAIT * self._policy.slow_start_s
+        if self.now_s - known.joined_s < wait_s and known.since_s > -math.inf and not is_successor:
+            return 0.0  # also if the slow start has been shortened
+        if not self.is_starting(known):
+            return 1.0
+        age_s = math.floor(self.now_s - known.since_s)
+        return max(0.0, age_s - wait_s) / (self._policy.slow_start_s - wait_s)
 
     def is_newcomer(self, known: ServerWeight) -> bool:
         """Return whether a server counts as starting together with one that registers now."""
@@ -286,7 +291,7 @@ class Weights:
             return
         if fmean(e.rating.evidence.load for e in group if e.since_s <= started_s) >= CROWDED_LOAD:
             for known in starting:
-                known.since_s = started_s - 1.0  # whatever the rounding
+                known.since_s = started_s - 1.0  # The second guards against rounding.
                 known.factor_s = self.now_s  # Its slots follow quickly.
                 self._use(known, self._ramped(known))
 

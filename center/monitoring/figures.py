@@ -33,7 +33,7 @@ SPAN_MIN_S, SPAN_MAX_S = 0.001, 600.0
 RECENT_NUMBERS = len(RecentCalls._fields)
 """Of each service in a report's `recent_calls`."""
 SLOT_LOADS_BYTES_MAX = 32 * 1024
-"""Of one report. The most services with a key, with the longest names, take about half of that."""
+"""Longer `slot_loads` are dropped. The most services, with the longest names, need half of it."""
 _RATE_MAX = 1e9
 """No server has more calls a second. Sums and squares of such rates stay finite."""
 _USUAL_SPAN_S = ReportPolicy().period_s

@@ -30,7 +30,7 @@ _SERVERS = (
     " A server's own page shows its hottest keys to an admin."
 )
 _SLOTS = "A slot's load is given as a share of the whole service's."
-_MOVES = "Those of the present leader."
+_MOVES = "The moves that the present leader has made."
 
 
 class Holds:

@@ -52,7 +52,7 @@ class Skew(NamedTuple):
             yield at_s, slot, rng.lognormvariate(mu, SPREAD)
 
     def phase(self, kind: str, from_s: float, to_s: float, rng: Random) -> Iterator[KeyedCall]:
-        """Yield the calls of one time, with new keys that are popular in one of the KINDS."""
+        """Yield the calls of one time, with new keys that are "even" or of one of the KINDS."""
         popularity = self._popularity(kind, rng)
         slots = [rng.randrange(KEY_SLOTS) for _ in popularity]
         borders = list(accumulate(popularity))
@@ -84,12 +84,12 @@ def play_seed(seed: int) -> dict[str, Any]:
     """Draw a cluster whose hot keys change, and return its row."""
     rng = Random(f"skew {seed}")
     servers = round(SERVERS_MIN * (SERVERS_MAX / SERVERS_MIN) ** rng.random())
-    skew, kind = Skew(servers, rng.uniform(0.5, 0.75)), KINDS[seed % len(KINDS)]
+    skew, kind = Skew(servers, rng.uniform(0.5, 0.8)), KINDS[seed % len(KINDS)]
     starts_s = [0, *accumulate(rng.randint(*PHASE_S) for _ in range(CHANGES))]
     ends_s = [*starts_s[1:], starts_s[-1] + STEADY_S + WATCHED_S]
-    calls = [
-        call for span in zip(starts_s, ends_s, strict=True) for call in skew.phase(kind, *span, rng)
-    ]
+    kinds = [kind] * CHANGES + [rng.choice((kind, kind, "even"))]  # The keys may cool for good.
+    phases = zip(kinds, starts_s, ends_s, strict=True)
+    calls = [call for phase in phases for call in skew.phase(*phase, rng)]
     return {"seed": seed, "keys": kind} | _row(
         skew, *skew.play(calls, seed), starts_s[-1] + STEADY_S
     )

@@ -30,8 +30,8 @@ class Gate:
 
     A key always gets one worker. The further calls of all keys together get fewer than half of the
     workers. The rest wait in the *line* of their key, without a thread, until one of its calls
-    returns. A key's streams have a second line, since they may never return. A server that has one
-    hot slot to itself has no other keys to protect, so that slot gets all workers. Thread-safe.
+    returns. A key's streams have a second line, since they may never return. A hot slot that has
+    its server to itself gets all workers, like a service without a key. Thread-safe.
 
     Args:
         workers, line_max: the settings `workers` and `queue_max`.

@@ -14,7 +14,7 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.endings import Interruption
 from libevrpc.server.keys.gate import end_visit
-from libevrpc.server.keys.values import SAVE_AGAIN_S, SAVES_MAX, Counted, Entry, Slots
+from libevrpc.server.keys.values import SAVE_AGAIN_S, SAVES_MAX, Entry, KeyCount, Slots
 
 log = get_logger(__name__)
 
@@ -166,7 +166,7 @@ class Handover:
         return kind(StatusCode.UNAVAILABLE, f"{self._slots.name} has lost the key: {reason}")
 
     def _forget(self, entries: list[Entry], reason: str) -> None:
-        self._slots.counts[Counted.KEYS_ABANDONED] += len(entries)
+        self._slots.counts[KeyCount.KEYS_ABANDONED] += len(entries)
         for entry in entries:
             entry.values.forget(entry, self._error(RpcError, reason))
 

@@ -7,15 +7,15 @@ from collections.abc import Iterator, Sequence
 from libevrpc.observe.metrics import Metric
 from libevrpc.protocols.http.report import Table
 from libevrpc.server.keys.service import KeyedService
-from libevrpc.server.keys.values import Counted
+from libevrpc.server.keys.values import KeyCount
 
 HOT_KEYS_MAX, KEY_CHARS_MAX = 10, 200
-"""Of each service on the page."""
+"""The page shows so many keys of each service, and so much of each key."""
 
-_COUNTS = "Of this process. The counts are since its start."
+_COUNTS = "The values that this process has now, and its counts since its start."
 _HOT_KEYS = (
     "The commonest key of each of the busiest slots of this process, in its last {:.0f} s."
-    " A key has at least this many calls, and all of them if it is its slot's only one."
+    " The rate is a lower bound, and exact if the slot has one key."
 )
 _HIDDEN = "Keys are users' data, so only a reader in this server's setting admins sees them."
 
@@ -23,7 +23,7 @@ _HIDDEN = "Keys are users' data, so only a reader in this server's setting admin
 def key_metrics(services: Sequence[KeyedService]) -> Iterator[Metric]:
     """Yield the metrics, each by service."""
     by = ("service",)
-    for counted in Counted:
+    for counted in KeyCount:
         counts = {(each.name,): each.slots.counts[counted] for each in services}
         yield Metric("counter", *counted.value, by, counts)
     values = {(each.name,): each.loads().values for each in services}
@@ -36,7 +36,7 @@ def key_tables(services: Sequence[KeyedService], is_admin: bool) -> list[Table]:
         return []
     loads = [each.loads() for each in services]
     rows = [
-        (each.name, of_each.values, *(each.slots.counts[counted] for counted in Counted))
+        (each.name, of_each.values, *(each.slots.counts[counted] for counted in KeyCount))
         for each, of_each in zip(services, loads, strict=True)
     ]
     hot = [

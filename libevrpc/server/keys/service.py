@@ -19,7 +19,7 @@ from libevrpc.server.keys.detours import Detours
 from libevrpc.server.keys.forwarding import Forwarder
 from libevrpc.server.keys.gate import Gate
 from libevrpc.server.keys.handover import Handover
-from libevrpc.server.keys.values import UNOWNED, Counted, Slots
+from libevrpc.server.keys.values import UNOWNED, KeyCount, Slots
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class KeyedService:
 
     def _count_forwarded(self) -> None:
         with self.slots.lock:
-            self.slots.counts[Counted.CALLS_FORWARDED] += 1
+            self.slots.counts[KeyCount.CALLS_FORWARDED] += 1
 
     # -- `SlotOwner` --------------------------------------------------------------------
 

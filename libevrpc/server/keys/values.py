@@ -37,7 +37,7 @@ LOADS_MAX, SAVES_MAX = 128, 16
 thousands of saves, which must not take all connections of a database."""
 
 
-class Counted(Enum):
+class KeyCount(Enum):
     """What a service counts, as the name and description of its metric."""
 
     KEY_LOADS = "server_key_loads_total", "Runs of load"
@@ -64,7 +64,7 @@ class Slots:
         discarded: values whose last reference is dropped without the lock, since a destructor is
             code of the program, and may be slow.
         why_unowned: why the fences are `UNOWNED`, if the service may not spill.
-        counts: of each `Counted`, since the start.
+        counts: of each `KeyCount`, since the start.
     """
 
     __slots__ = ("__dict__", "fences", "lock", "values", "visits")  # C reads only slots
@@ -85,7 +85,7 @@ class Slots:
         self.values: dict[object, Values] = {}
         self.discarded: list[object] = []
         self.why_unowned = ""
-        self.counts = Counter[Counted]()
+        self.counts = Counter[KeyCount]()
         self.loads = Jobs("libevrpc-load", LOADS_MAX)
         self.saves = Jobs("libevrpc-save", SAVES_MAX)
         self._context = context
@@ -246,13 +246,14 @@ class Values:
     def _run_load(self, entry: Entry, fence: int) -> None:
         value, error = None, None
         self._slots.discarded.clear()  # first, since the values may be large
+        runs = entry.is_kept
         try:
-            if entry.is_kept:
+            if runs:
                 value = self._slots.run(self._load, entry.key, max(fence, 0))
         except BaseException as exc:  # noqa: BLE001 - it is raised in the calls that wait
             error = exc
         with self._slots.lock:
-            self._slots.counts[Counted.KEY_LOADS] += entry.is_kept
+            self._slots.counts[KeyCount.KEY_LOADS] += runs
             if entry.is_kept and error is not None:
                 self.forget(entry, error)
             elif entry.is_kept:
@@ -280,7 +281,7 @@ class Values:
         entry.saving = False
         entry.failed_s = failed_s
         self.kept_max -= 1
-        self._slots.counts[Counted.KEY_FAILED_SAVES if failed_s else Counted.KEY_SAVES] += 1
+        self._slots.counts[KeyCount.KEY_FAILED_SAVES if failed_s else KeyCount.KEY_SAVES] += 1
         if failed_s:
             self._failed_s = failed_s
             entry.busy = False

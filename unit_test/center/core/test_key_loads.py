@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from center.core.key_loads import MOVES_MAX, MOVES_S, STAY_S
-from center.core.key_moves import Share, evening_moves
+from center.core.key_loads import MOVES_MAX, MOVES_S, RETRY_S, STAY_S
+from center.core.key_moves import ServerLoad, balancing_moves
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.balancing.tags import FIXED_WEIGHT
 from libevrpc.cluster.clustermap import ServerState
@@ -24,13 +24,13 @@ class Loaded(Fleet):
 
     Attributes:
         loads: the utilisation that each slot causes.
-        speeds, failing: of single servers.
+        speeds, failing, hanging: of single servers; the last is a utilisation without work.
         history: the time and the slots of each move.
     """
 
     def __init__(self, names="abcd", **options):
-        self.loads, self.speeds, self.failing, self.history = {}, {}, set(), []
-        self._usage, self._meters = {}, {}
+        self.loads, self.speeds, self.failing, self.history = {}, {}, {}, []
+        self.hanging, self._usage, self._meters = {}, {}, {}
         super().__init__(names, usage_of=self._usage.get, loads_of=self._loads_of, **options)
         self.wait(6)
 
@@ -50,8 +50,9 @@ class Loaded(Fleet):
                 meter = self._meters.setdefault(name, SlotMeter(self.now_s))
                 meter.last_period(self.now_s)
                 calls = round(totals[name] / CALL_S)
-                faults = calls * (name in self.failing)
+                faults = calls * self.failing.get(name, 0)
                 load = min(1.0, totals[name] / self.speeds.get(name, 1.0))
+                load = self.hanging.get(name, load)
                 self._usage[name] = Usage(0.3, load, calls - faults, faults, faults)
             for slot, load in self.loads.items():
                 took_s = CALL_S / self.speeds.get(owners[slot], 1.0)
@@ -120,12 +121,49 @@ def test_two_hot_slots_of_one_server_get_a_server_each():
     assert [fleet.slots_of(owners[each]) for each in (first, second)] == [[first], [second]]
 
 
-def test_a_server_gets_slots_again_once_its_hot_key_has_cooled():
-    fleet, hot = with_hot_key("abc")
+@pytest.mark.parametrize("names", ["abc", "abcdefghijkl"])
+def test_a_server_gets_slots_again_once_its_hot_key_has_cooled(names):
+    fleet, hot = with_hot_key(names)
     fleet.run(45)
-    fleet.loads = {slot: 0.012 for slot in fleet.loads if slot != hot}
+    assert fleet.slots_of("a") == [hot]
+    fleet.loads = {slot: 0.016 for slot in fleet.loads if slot != hot}
     fleet.run(45)
-    assert max(fleet.totals().values()) < 0.46
+    assert min(fleet.totals()[each] for each in names) > 0.45
+
+
+def test_a_server_that_was_left_empty_gets_slots_when_the_others_fill_up():
+    fleet, hot = with_hot_key("abcdef")
+    fleet.run(45)
+    del fleet.loads[hot]
+    for step in range(90):
+        fleet.loads = dict.fromkeys(fleet.loads, 0.008 + step / 9000)
+        fleet.run(PERIOD_S)
+    assert fleet.totals()["a"] > 0.5
+
+
+def test_an_isolated_slot_does_not_hide_an_excess_among_the_others():
+    fleet, hot = with_hot_key()
+    fleet.loads[hot] = 2.0
+    fleet.run(45)
+    fleet.give("b", 0.1, 0.1, 0.1)
+    fleet.run(45)
+    assert fleet.totals()["b"] < 0.63
+
+
+def test_a_server_with_room_gives_nothing_beside_a_busy_one():
+    fleet = tenants((0, 6, 2, 2), load=0.05)
+    fleet.give("a", 0.9, 0.3)
+    slots = fleet.slots_of("b")
+    fleet.run(45)
+    assert fleet.moved
+    assert set(slots) <= set(fleet.slots_of("b"))
+
+
+def test_the_calls_that_a_full_server_fails_count_as_its_load():
+    fleet = tenants((10, 9, 9, 8))
+    fleet.failing = {"a": 0.4}
+    fleet.run(40)
+    assert fleet.reasons()[0].startswith("a had 1.5")
 
 
 @pytest.mark.parametrize("speed", [1.0, 2.0], ids=["more workers", "faster"])
@@ -140,9 +178,10 @@ def test_the_load_is_in_proportion_to_the_weights(speed):
     assert fleet.rounded() == {"a": 0.4, "b": 0.4, "c": 0.4, "d": 0.8}
 
 
-def test_a_failing_server_takes_no_slots():
+@pytest.mark.parametrize("trouble", ["failing", "hanging"])
+def test_a_failing_or_full_server_takes_no_slots(trouble):
     fleet = tenants()
-    fleet.failing = {"d"}
+    getattr(fleet, trouble)["d"] = 1.0
     fleet.run(100)
     assert fleet.rounded()["a"] < 0.7
     assert fleet.rounded()["d"] == 0.2
@@ -181,14 +220,28 @@ def test_a_small_excess_moves_slots_only_if_a_few_suffice(slots, moves):
     assert bool(fleet.moved) == moves
 
 
-@pytest.mark.parametrize(("last", "moves"), [(0.1, False), (0.14, True)])
-def test_an_excess_that_grows_slowly_must_be_larger(last, moves):
-    fleet = tenants((6, 4, 4, 4), load=0.08)
-    for step in range(80):
-        load = 0.08 + (last - 0.08) * step / 80
-        fleet.loads = dict.fromkeys(fleet.loads, load if last > 0.1 else 0.082 + step / 20_000)
+@pytest.mark.parametrize(("excess", "moves"), [(0.2, False), (0.4, True)])
+def test_an_excess_that_grows_slowly_must_be_larger(excess, moves):
+    fleet = tenants((6, 6, 6, 6))
+    slots = fleet.give("a", 0.0, 0.0, 0.0, 0.0)
+    for step in range(round(excess * 1000)):
+        fleet.loads.update(dict.fromkeys(slots, step / 4000))
         fleet.run(PERIOD_S)
     assert bool(fleet.moved) == moves
+
+
+def test_a_search_in_vain_is_not_repeated_at_once(monkeypatch):
+    searches = []
+    monkeypatch.setattr("center.core.key_loads.balancing_moves", lambda *_: searches.append(1))
+    tenants().run(25 + 3 * RETRY_S)
+    assert len(searches) == 3
+
+
+def test_nothing_moves_if_the_server_that_is_too_busy_gains_nothing():
+    fleet = tenants((2, 0, 1, 1), load=0.45)
+    fleet.give("b", 0.45, *[0.01] * 20)
+    fleet.run(100)
+    assert not fleet.moved
 
 
 def test_servers_with_fixed_weights_neither_give_nor_take():
@@ -268,6 +321,32 @@ def test_placements_survive_a_rolling_restart(placed, order):
     assert placed.owners() == list(map(rename, owners))
 
 
+def test_a_hot_slot_stays_alone_with_a_successor_that_has_had_to_wait(placed):
+    slots = placed.slots_of("a")
+    placed.report("A", Claim("new"))
+    placed.hand_over(14)
+    assert len(placed.slots_of("A")) > 100
+    placed.stop("a")
+    placed.hand_over(2)
+    assert placed.slots_of("A") == slots
+
+
+@pytest.mark.parametrize("load", [0.1, 0.15])
+def test_a_deploy_in_batches_under_load_moves_each_slot_once(load):
+    fleet = tenants((6, 6, 6, 6), load, slow_start_s=30.0)
+    fleet.run(10)
+    owners = fleet.owners()
+    for batch in ("ab", "cd"):
+        for old in batch:
+            fleet.report(old.upper(), Claim("new"))
+        for old in batch:
+            fleet.wait(3)
+            fleet.stop(old)
+        fleet.run(5)
+    assert fleet.owners() == [each.upper() for each in owners]
+    assert sum(each.slots for each in fleet.planner.moves) == KEY_SLOTS
+
+
 def test_placements_survive_a_drain(placed):
     owners = placed.owners()
     for name in "ab":
@@ -295,10 +374,29 @@ def test_a_slot_keeps_its_server_to_itself_when_others_come_and_go(placed):
 # -- the choice of slots --------------------------------------------------------------
 
 
+@pytest.mark.parametrize(("margin", "moved"), [(0.0, 1), (2.0, 0)])
+def test_a_server_whose_excess_may_be_chance_gives_nothing(margin, moved):
+    slots = dict.fromkeys(range(21), 1.0), dict.fromkeys(range(21, 39), 1.0)
+    servers = [ServerLoad(name, 1.0, each, margin) for name, each in zip("ab", slots, strict=True)]
+    assert len(balancing_moves(servers, ())) == 2 * moved
+
+
+def test_slots_with_few_calls_count_as_equal():
+    fleet, rng = Loaded("ab"), Random(0)
+    fleet.give("b", 0.2)
+    for _ in range(7):  # Each slot of "a" is called seldom, and that says nothing of its future.
+        fleet.loads = {slot: load for slot, load in fleet.loads.items() if load == 0.2}
+        fleet.loads |= dict.fromkeys(rng.sample(fleet.slots_of("a"), 60), 0.01)
+        fleet.run(PERIOD_S)
+    assert fleet.moved > 400  # A third of its slots are 683.
+
+
 @pytest.mark.parametrize("seed", range(40))
 def test_no_choice_raises_the_highest_load_or_moves_a_slot_twice(seed):
     rng = Random(seed)
-    servers = [Share(str(each), rng.choice((1, 1, 2)), {}) for each in range(rng.randint(2, 30))]
+    servers = [
+        ServerLoad(str(each), rng.choice((1, 1, 2)), {}) for each in range(rng.randint(2, 30))
+    ]
     for slot in range(KEY_SLOTS):
         server = servers[slot % len(servers)]
         server.slots[slot] = load = rng.paretovariate(0.9) * (rng.random() < 0.3)
@@ -306,7 +404,7 @@ def test_no_choice_raises_the_highest_load_or_moves_a_slot_twice(seed):
     before = max(each.load / each.weight for each in servers)
     hottest = max(max(each.slots.values()) for each in servers)
     level = sum(each.load for each in servers) / sum(each.weight for each in servers)
-    moves = evening_moves(servers, fixed=())
+    moves = balancing_moves(servers, fixed=())
     assert len({each.slot for each in moves}) == len(moves)
     after = max(each.load / each.weight for each in servers)
     assert after <= max(before, 1.1 * level)

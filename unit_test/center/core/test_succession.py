@@ -5,6 +5,7 @@ import pytest
 from center.core.move_log import KEPT_MAX, KEPT_PER_SERVICE_MAX, NAMED_MAX, MoveLog
 from center.core.succession import VACANT_S
 from libevrpc.balancing.slots import KEY_SLOTS
+from libevrpc.balancing.tags import SHARE
 from libevrpc.cluster.clustermap import ServerState
 from libevrpc.cluster.ownership import Claim
 from unit_test.center.core.keyed_fleet import Fleet
@@ -95,6 +96,16 @@ def test_servers_that_started_together_do_not_replace_each_other():
     assert fleet.reasons() == ["a stops, or is not ready"]
     fleet.report("A", Claim("new"))
     assert fleet.owners() == [each.replace("a", "A") for each in owners]
+
+
+def test_a_canary_replaces_nobody(fleet):
+    slots = fleet.slots_of("a")
+    fleet.report("canary", Claim("new"), tags=(f"{SHARE}1",))
+    fleet.hand_over(2)
+    fleet.report("A", Claim("new"))
+    fleet.stop("a")
+    assert set(fleet.slots_of("A")) <= set(slots)
+    assert fleet.shares()["A"] == 0.25
 
 
 def test_a_server_that_joins_much_later_replaces_nobody(fleet):
