@@ -49,7 +49,7 @@ CALLS_MIN = 8
 MOVES_MAX, MOVES_S = KEY_SLOTS // 3, 60.0
 """Most moves within this time. They suffice to give a slot one of three servers to itself."""
 STAY_S = 120.0
-"""A slot that has moved stays for this long."""
+"""A slot that has moved stays for this long, unless a further hot slot needs its server."""
 RETRY_S = 15.0
 """The pause after a search that has found no useful move."""
 
@@ -70,11 +70,15 @@ class _Period(NamedTuple):
 
     @classmethod
     def of(cls, loads: SlotLoads, evidence: Evidence) -> _Period:
-        """Add the calls that a full server has failed. It cannot tell their slots."""
+        """Add the calls that a full server has failed, of which it cannot tell the slots."""
         failed = min(FAILED_MAX, evidence.fault_share) if evidence.load >= FULL_LOAD else 0.0
         demand = 1.0 / (1.0 - failed)
         noise = loads.noise_us / loads.span_us
-        return cls(loads, evidence.load, demand, demand * loads.load, demand * noise)
+        # A server whose hot key waits for workers has no room for it, however many are idle.
+        utilisation = evidence.load * (
+            1.0 + loads.held_back_us / max(1, loads.work_us - loads.held_back_us)
+        )
+        return cls(loads, min(1.0, utilisation), demand, demand * loads.load, demand * noise)
 
 
 class _Estimate(NamedTuple):

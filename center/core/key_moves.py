@@ -2,7 +2,8 @@
 
 First, a server whose large slots alone exceed its share passes some of them on. Then each server
 above its share gives away its busiest slots for which another one has room. A slot that is too hot
-for any server stays where it is, and all others leave.
+for any server goes to one that is nearly empty. Without such a server it stays, and all other slots
+leave.
 """
 
 from __future__ import annotations
@@ -62,9 +63,10 @@ def balancing_moves(servers: Sequence[ServerLoad], fixed: Collection[int]) -> li
 
     Args:
         servers: at least one, each with a slot.
-        fixed: the slots that must stay.
+        fixed: the slots that have moved lately.
     """
     plan = _Plan(servers, fixed)
+    plan.use_empty_servers()
     plan.spread_large_slots()
     plan.shed_excess()
     return plan.moves
@@ -76,22 +78,39 @@ class _Plan:
     def __init__(self, servers: Sequence[ServerLoad], fixed: Collection[int]) -> None:
         self.moves: list[Move] = []
         self._servers = servers
-        self._fixed = set(fixed)
-        self._too_hot: set[int] = set()
+        self._fixed = fixed
+        self._moved: set[int] = set()
+        self._too_hot: dict[int, ServerLoad] = {}  # with their first owners
         load, weights = sum(e.load for e in servers), sorted(each.weight for each in servers)
-        offered = ((it, slot) for each in servers if each.gives for slot, it in each.slots.items())
+        owners = {slot: each for each in servers if each.gives for slot in each.slots}
+        offered = ((each.slots[slot], slot) for slot, each in owners.items())
         self._level = lowest = load / sum(weights)
         for slot_load, slot in heapq.nlargest(len(servers) - 1, offered):
             level = (load - slot_load) / sum(weights[:-1])
             if slot_load < TOO_HOT * weights[-1] * self._level or level > (1.0 + SLACK) * lowest:
                 break
-            self._too_hot.add(slot)
+            self._too_hot[slot] = owners[slot]
             load -= slot_load
             weights.pop()
             self._level, lowest = level, min(level, lowest)
         self._large = LARGE * load / len(weights)
         for each in servers:
             each.large_load = sum(it for it in each.slots.values() if it > self._large)
+
+    def use_empty_servers(self) -> None:
+        """Move too hot slots to servers with few slots, as those whose own hot key has cooled."""
+        for slot, owner in self._too_hot.items():
+            free = (
+                e
+                for e in self._servers
+                if e.takes and e.weight >= owner.weight and not self._is_alone(e)
+            )
+            host = min(free, key=lambda each: len(each.slots), default=owner)
+            if 2 * len(host.slots) < len(owner.slots):
+                self._move(slot, owner, host)
+
+    def _is_alone(self, server: ServerLoad) -> bool:
+        return any(slot in server.slots for slot in self._too_hot)
 
     def spread_large_slots(self) -> None:
         """Move large slots that no shedding of small ones makes room for, even to full servers."""
@@ -117,7 +136,7 @@ class _Plan:
 
     def shed_excess(self) -> None:
         """Bring each server down to its share, or to what its large slots need."""
-        alone = {each for each in self._servers if not self._too_hot.isdisjoint(each.slots)}
+        alone = set(filter(self._is_alone, self._servers))
         takers = [
             (each.load / each.weight, each.address, each)
             for each in self._servers
@@ -137,6 +156,9 @@ class _Plan:
         is_alone: bool,
         takers: list[tuple[float, str, ServerLoad]],
     ) -> None:
+        # A hot key lacks workers until its last neighbour has left, so even fixed slots go. But a
+        # nearly empty taker is the server that they have come from.
+        is_urgent = is_alone and takers[0][0] > self._level / 2.0
         for slot, load in sorted(giver.slots.items(), key=lambda each: -each[1]):
             taker = takers[0][2]
             if is_alone:
@@ -145,14 +167,16 @@ class _Plan:
                 excess, slack = giver.load - goal, SLACK * goal
                 room = (1.0 + SLACK) * self._level * taker.weight - taker.load
                 is_due = excess > slack / 2.0 and 0.0 < load <= min(excess + slack, room)
-            if is_due and self._move(slot, giver, taker):
+            if is_due and self._move(slot, giver, taker, is_urgent):
                 heapq.heapreplace(takers, (taker.load / taker.weight, taker.address, taker))
 
-    def _move(self, slot: int, giver: ServerLoad, taker: ServerLoad) -> bool:
+    def _move(
+        self, slot: int, giver: ServerLoad, taker: ServerLoad, is_urgent: bool = False
+    ) -> bool:
         """Move a slot, unless it must stay or is the giver's last one."""
-        if slot in self._fixed or len(giver.slots) == 1:
+        if slot in self._moved or (slot in self._fixed and not is_urgent) or len(giver.slots) == 1:
             return False
-        self._fixed.add(slot)
+        self._moved.add(slot)
         load = taker.slots[slot] = giver.slots.pop(slot)
         for server, change in ((giver, -load), (taker, load)):
             server.load += change

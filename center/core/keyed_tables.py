@@ -252,12 +252,14 @@ class KeyedTables:
             count = counts[seat_of[address]]
             factor = round(count * per_slot / known[address].rating.configured)
             service.factors[address] = 0 if count == 1 else max(1, factor)
-        reasons = {
-            address: f"{address} had {ratio:.2f} times its share of the load"
-            + ("" if service.factors[address] else f", and keeps only slot {owners.index(seat)}")
-            for address, ratio in ratios.items()
-            for seat in [seat_of[address]]
-        }
+        reasons = {}
+        for address, ratio in ratios.items():
+            reason = f"had {ratio:.2f} times its share of the load"
+            reasons[address] = (
+                f"{address} {reason if ratio > 1.0 else 'makes room for a busy slot'}"
+            )
+            if not service.factors[address]:
+                reasons[address] += f", and keeps only slot {owners.index(seat_of[address])}"
         service.settled = None
         return replace(table, owners=_OWNERS.pack(*owners)), reasons
 
@@ -278,7 +280,7 @@ class KeyedTables:
             return f"{taker} replaces {predecessor}"
         if self._weights.has_joined_lately(servers[taker]):
             return f"{taker} has {'returned' if predecessor else 'joined'}"
-        return "a server has resumed, or a weight has changed"
+        return "the servers or their weights have changed"
 
 
 def _complete_factors(

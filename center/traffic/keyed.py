@@ -78,6 +78,7 @@ class KeyedServer:
         workers = self._workers.get(slot, 0)
         if workers and len(self._running) - len(self._workers) >= self.spare_max:
             self._lines.setdefault(slot, deque()).append(call)
+            self.slots.count_wait(slot)
             return True
         self._workers[slot] = workers + 1
         self._busy_s += work_s
@@ -95,7 +96,7 @@ class KeyedServer:
                 self._workers[slot] = workers
             line = self._lines.get(slot)
             while line and not self._enter(line.popleft(), now_s):
-                self.slots.count_missed(slot)
+                pass
             while self._queue and len(running) < WORKERS:
                 self._enter(self._queue.popleft(), now_s)
 

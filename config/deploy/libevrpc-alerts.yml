@@ -47,6 +47,18 @@ groups:
         annotations:
           summary: "{{ $value }} calls are stuck on {{ $labels.instance }}"
 
+      - alert: LibevrpcKeysAbandoned
+        expr: increase(libevrpc_server_keys_abandoned_total[10m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has dropped values of {{ $labels.service }} without saving them; see its log"
+
+      - alert: LibevrpcSavesFailing
+        expr: increase(libevrpc_server_key_failed_saves_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot save values of {{ $labels.service }}; see its log"
+
       # The server computes this instant from the certificate's period, and also logs a warning then.
       - alert: LibevrpcCertificateExpiring
         expr: >

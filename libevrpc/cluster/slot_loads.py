@@ -20,7 +20,7 @@ CALL_S = 50e-6
 CALL_S_MAX = PERIOD_S
 """A longer call, such as a stream, counts with this time. It would hide all others."""
 
-_HEAD, _SLOT = struct.Struct("<6Q"), struct.Struct("<HQQ")
+_HEAD, _SLOT = struct.Struct("<7Q"), struct.Struct("<HQQ")
 
 
 class SlotLoads(NamedTuple):
@@ -29,8 +29,9 @@ class SlotLoads(NamedTuple):
     Attributes:
         number: of the period, since the server's start.
         span_us: its length.
-        calls: all that have ended in it, including those that waited for their key in vain.
-        work_us: the handlers' time that these calls ask for.
+        calls: those whose handlers have returned in it.
+        work_us: their time, plus `held_back_us`.
+        held_back_us: what slots would have used besides, had their keys got more workers.
         noise_us: the standard deviation of `work_us`, if calls arrive independently.
         values: how many the server has in memory now.
         listed: the slots with the most work, encoded.
@@ -40,6 +41,7 @@ class SlotLoads(NamedTuple):
     span_us: int = 0
     calls: int = 0
     work_us: int = 0
+    held_back_us: int = 0
     noise_us: int = 0
     values: int = 0
     listed: bytes = b""
@@ -80,21 +82,25 @@ class _Tally:
 
     Attributes:
         squares: the sum of the squared times.
-        missed: calls that have ended without a run, and are not among `calls`.
+        waited: calls that have found all workers of their key busy.
         key, lead: the state of Boyer and Moore's majority vote, which needs no table of keys.
     """
 
     calls: int = 0
     work_s: float = 0.0
     squares: float = 0.0
-    missed: int = 0
+    waited: int = 0
     key: object = None
     lead: int = 0
 
     @property
     def demand(self) -> float:
-        """The multiple of its work that the slot would have had without missed calls."""
-        return 1.0 + self.missed / (self.calls or math.inf)
+        """The multiple of its work that the slot asks for.
+
+        A key gets half of the workers. If all its calls wait, it may need all. That some wait is
+        usual, and says nothing.
+        """
+        return min(2.0, max(1.0, 2.0 * self.waited / (self.calls or 1)))
 
 
 class SlotMeter:
@@ -123,9 +129,9 @@ class SlotMeter:
             tally.key = key
         tally.lead += 1 if tally.key == key else -1
 
-    def count_missed(self, slot: int) -> None:
-        """Count a call that has found all workers of its key busy, and has never run."""
-        self._tallies.setdefault(slot, _Tally()).missed += 1
+    def count_wait(self, slot: int) -> None:
+        """Count a call that finds all workers of its key busy."""
+        self._tallies.setdefault(slot, _Tally()).waited += 1
 
     def last_period(self, now_s: float) -> SlotLoads:
         """Return the last whole period, after ending the present one if it is due. One thread."""
@@ -141,9 +147,10 @@ class SlotMeter:
         self._last = SlotLoads(
             self._last.number + 1,
             round(1e6 * span_s),
-            sum(each.calls + each.missed for each in tallies.values()),
+            sum(each.calls for each in tallies.values()),
             sum(work_us.values()),
+            round(1e6 * sum(each.work_s * (each.demand - 1.0) for each in tallies.values())),
             round(1e6 * math.sqrt(sum(each.squares * each.demand for each in tallies.values()))),
-            listed=b"".join(_SLOT.pack(at, e.calls + e.missed, work_us[at]) for at, e in listed),
+            listed=b"".join(_SLOT.pack(at, e.calls, work_us[at]) for at, e in listed),
         )
         return self._last

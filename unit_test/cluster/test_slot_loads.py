@@ -43,11 +43,14 @@ def test_calls_without_handler_time_count_too_and_a_long_one_is_cut():
     assert works_s == pytest.approx([CALL_S_MAX + CALL_S, CALL_S])
 
 
-def test_missed_calls_count_like_those_of_their_slot_that_have_run():
-    meter = measured((1, "a", 0.5))
-    for slot in (1, 1, 2):
-        meter.count_missed(slot)
-    assert list(meter.last_period(PERIOD_S).busiest()) == [(1, 3, 1_500_000), (2, 1, 0)]
+@pytest.mark.parametrize(("waited", "demand"), [(2, 1.0), (3, 1.5), (4, 2.0), (50, 2.0)])
+def test_a_slot_whose_calls_mostly_wait_asks_for_more(waited, demand):
+    meter = measured(*[(1, "a", 0.25)] * 4)
+    for slot in (*[1] * waited, 2):
+        meter.count_wait(slot)
+    loads = meter.last_period(PERIOD_S)
+    assert list(loads.busiest()) == [(1, 4, 1e6 * demand), (2, 0, 0)]
+    assert (loads.work_us, loads.held_back_us) == (1e6 * demand, 1e6 * (demand - 1))
     assert [each.key for each in meter.hot_keys] == ["a"]
 
 

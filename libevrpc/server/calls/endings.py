@@ -35,7 +35,7 @@ class Interruption(RpcError):  # noqa: N818 - it is never raised
 
 
 class Moved(Interruption):
-    """Ends a call that its client repeats at another process."""
+    """Ends a call that its client repeats at another process. It is no error."""
 
 
 class Refusal(RpcError):  # noqa: N818 - it is never raised

@@ -13,6 +13,7 @@ from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.prpc.extensions import Forwarded
 from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.endings import Moved
 from libevrpc.server.keys.forwarding import Forwarder
 from libevrpc.server.keys.gate import refuse
 from libevrpc.server.keys.values import Slots
@@ -87,7 +88,7 @@ class Detours:
             holder = self.owner.other_holder(slot) if self.owner and call.stream is None else ""
         head = call.request.head
         if type(head) is Forwarded and head.fence == _FOR_HOLDER:
-            refuse(call, RpcError.from_errno(Errno.STOPPING, "this server has closed the slot"))
+            refuse(call, Moved.from_errno(Errno.STOPPING, "this server has closed the slot"))
         elif holder:  # A hand-over of many values takes long, and the holder serves meanwhile.
             assert self.forwarder is not None
             self.forwarder.forward(call, holder, _FOR_HOLDER, lambda _: self._route(detour))

@@ -195,8 +195,9 @@ class Gate:
             if has_room := has_waited or len(line) < self._line_max:
                 line[call] = slot
                 line.move_to_end(call, last=not has_waited)
+        if not has_waited:
+            self.meter.count_wait(slot)
         if not has_room:
-            self.meter.count_missed(slot)
             text = f"{len(line)} calls of {self.slots.name} wait for this key already"
             refuse(call, Refusal.from_errno(Errno.LIMIT, text))
         elif not call.add_end_hook(partial(self._on_end, call, name)):
@@ -207,8 +208,7 @@ class Gate:
         with self.slots.lock:
             line = self.lines.get(name)
             if line is not None:
-                if (slot := line.pop(call, None)) is not None:
-                    self.meter.count_missed(slot)
+                line.pop(call, None)
                 if not line or name not in self.workers:
                     self._start_next(name)
 

@@ -56,7 +56,8 @@ class ServerStatistics:
         worker_threads: worker threads started so far.
         worker_busy_s: seconds that all workers together have spent on calls.
         methods: the statistics of each method that has been called.
-        moved: calls that left the queue of one process for an idle one, where they count again.
+        moved: calls that left the queue of one process for an idle one, or went back to the next
+            owner of their key. They count there again.
         unfinished: all work, which a stop waits for. Beside the calls in flight, these are one-way
             calls whose connection has closed, and handlers that go on after their call has ended.
     """

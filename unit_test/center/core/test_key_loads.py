@@ -25,12 +25,13 @@ class Loaded(Fleet):
     Attributes:
         loads: the utilisation that each slot causes.
         speeds, failing, hanging: of single servers; the last is a utilisation without work.
+        waiting: the slots whose calls wait for workers.
         history: the time and the slots of each move.
     """
 
     def __init__(self, names="abcd", **options):
         self.loads, self.speeds, self.failing, self.history = {}, {}, {}, []
-        self.hanging, self._usage, self._meters = {}, {}, {}
+        self.hanging, self.waiting, self._usage, self._meters = {}, set(), {}, {}
         super().__init__(names, usage_of=self._usage.get, loads_of=self._loads_of, **options)
         self.wait(6)
 
@@ -58,6 +59,8 @@ class Loaded(Fleet):
                 took_s = CALL_S / self.speeds.get(owners[slot], 1.0)
                 for _ in range(round(load * PERIOD_S / CALL_S)):
                     self._meters[owners[slot]].count(slot, slot, took_s)
+                    if slot in self.waiting:
+                        self._meters[owners[slot]].count_wait(slot)
             self.hand_over(round(PERIOD_S))
             if moved := [at for at, each in enumerate(self.owners()) if each != owners[at]]:
                 self.history.append((self.now_s, moved))
@@ -111,6 +114,31 @@ def test_a_slot_that_is_too_hot_keeps_its_server_to_itself():
     assert fleet.reasons()[0].endswith(f"and keeps only slot {hot}")
     fleet.run(200)
     assert len(fleet.history) == 1
+
+
+def test_a_key_that_waits_for_workers_gets_its_server_although_that_is_half_idle():
+    fleet = tenants((0, 4, 4, 4))
+    fleet.waiting = set(fleet.give("a", 0.4))
+    fleet.run(45)
+    assert set(fleet.slots_of("a")) == fleet.waiting
+
+
+def test_the_next_hot_key_moves_to_the_server_of_one_that_has_cooled():
+    fleet, first = with_hot_key()
+    fleet.run(45)
+    fleet.loads[first] = 0.01
+    [second] = fleet.give("b", 0.7)
+    fleet.run(45)
+    assert fleet.slots_of("a") == [second]
+    assert fleet.history[-1][1] == sorted([first, second])
+
+
+def test_a_further_hot_key_need_not_wait_for_slots_that_have_just_moved():
+    fleet, first = with_hot_key("abcdefgh")
+    fleet.run(35)
+    [second] = fleet.give("b", 0.7)
+    fleet.run(45)
+    assert [fleet.slots_of(each) for each in "ab"] == [[first], [second]]
 
 
 def test_two_hot_slots_of_one_server_get_a_server_each():

@@ -152,8 +152,11 @@ def test_a_slot_that_stays_unserved_is_trouble(fleet, store, pool, monkeypatch):
     one.server.drain()
     row = SERVICE, one.address, "unserved keys", "It has not handed over 1 slot"
     wait_until(lambda: trouble() == [row], what=trouble)
+    waiting = pool.submit(fleet.client(other.address).proxy(Counter).add, one.entered[0])
+    wait_until(lambda: one.server.statistics().moved)  # The holder has sent the call back.
     one.release.set()
-    assert call.result() == 1
+    assert (call.result(), waiting.result()) == (1, 2)
+    assert one.server.statistics().failed == 0
     wait_until(lambda: not trouble())
 
 
@@ -171,7 +174,7 @@ class Naps(Counter):
 def test_a_hot_key_gets_a_server_and_all_its_workers_and_no_count_is_lost(
     fleet, store, pool, monkeypatch
 ):
-    for name, value in (("PERIOD_S", 0.3), ("LOOK_S", 0.0), ("TRANSIT_S", 0.0), ("RETRY_S", 0.0)):
+    for name, value in (("LOOK_S", 0.0), ("PAUSE_S", 0.3), ("RETRY_S", 0.0)):
         monkeypatch.setattr(f"center.core.key_loads.{name}", value)
     services = [fleet.serve(Naps(store), workers=3) for _ in range(3)]
     naps = fleet.client().proxy(Naps)
