@@ -3,8 +3,8 @@
 A move saves and loads state. So the servers must be busy, and one must be far from its share of the
 load for a while and beyond chance. `key_moves.py` then chooses the slots.
 
-An estimate near a threshold would cross it at some random later time. So an excess is judged
-strictly only while it is new; one that has been tolerated for minutes has to be far larger.
+An estimate near a threshold would cross it at some random later time. So slots move only for
+some minutes after a change. The loads at the end of that time stand until one of them differs.
 """
 
 from __future__ import annotations
@@ -31,13 +31,21 @@ PAUSE_S = PERIOD_S + 2.0
 PERIODS_MIN, PERIODS_MAX = 5, 24
 """An estimate covers so many periods. Their scatter counts as chance, so a burst that is shorter
 than PERIODS_MIN periods moves nothing."""
-BUSY, BUSY_FOR_LONG = 0.5, 0.7
-"""The utilisation from which a new excess moves slots, and that for an old excess."""
+AWAKE_S, AWAKE_AFTER_MOVE_S = 150.0, 70.0
+"""Slots may move for this long after a change, which lets an estimate cover PERIODS_MAX. A move
+prolongs that until its effect is known, and MOVES_MAX allows further ones."""
+CHANGE_DEVIATIONS = 5.0
+"""A change needs more than DEVIATIONS, since all servers are tested for it for ever."""
+BUSY = 0.5
+"""The utilisation from which an uneven load moves slots."""
 CALM = 0.4
 """A server with less gives no slots away, even while others do."""
 WIDE_TOLERANCE = 1.25
-"""Replaces TOLERANCE for an old excess, and where no slot is hot, so that many would have to move.
+"""Replaces TOLERANCE where no slot is hot, so that many would have to move.
 A few thousand evenly used keys differ by more than TOLERANCE through their hashes alone."""
+OVER = 1.5
+"""A server with this multiple of its share in each recent period gives slots away, however much
+its load scatters. It scatters most where calls fail."""
 UNDER = 0.6
 """A server with less of its share gets slots, even if each other one has only a little too much."""
 HOT = 0.05
@@ -75,9 +83,8 @@ class _Period(NamedTuple):
         demand = 1.0 / (1.0 - failed)
         noise = loads.noise_us / loads.span_us
         # A server whose hot key waits for workers has no room for it, however many are idle.
-        utilisation = evidence.load * (
-            1.0 + loads.held_back_us / max(1, loads.work_us - loads.held_back_us)
-        )
+        done_us = max(1, loads.work_us - loads.held_back_us)
+        utilisation = evidence.load * (1.0 + loads.held_back_us / done_us)
         return cls(loads, min(1.0, utilisation), demand, demand * loads.load, demand * noise)
 
 
@@ -97,6 +104,29 @@ class _Estimate(NamedTuple):
         scatter = math.sqrt(sum((each - mean) ** 2 for each in loads) / (count - 1) / count)
         utilisation = sum(each.utilisation for each in periods) / count
         return cls(periods, mean, max(scatter, _noise_of(periods)), utilisation)
+
+    def is_like(self, other: _Estimate | None) -> bool:
+        """Return whether the load has not changed since an earlier estimate."""
+        if other is None:
+            return False
+        chance = CHANGE_DEVIATIONS * math.hypot(self.deviation, _noise_of(other.periods))
+        return abs(self.load - other.load) <= chance + (TOLERANCE - 1.0) * other.load
+
+    def is_over(self, share: float) -> bool:
+        """Return whether the server is busy, and exceeds its share by enough to move slots."""
+        if self.utilisation < BUSY:
+            return False
+        if min(each.load for each in self.periods[-PERIODS_MIN:]) > OVER * share:
+            return True
+        last = self.periods[-1].loads
+        *_, hottest_us = next(last.busiest(), (0,))
+        tolerance = TOLERANCE if hottest_us >= HOT * last.work_us else WIDE_TOLERANCE
+        return self.load - DEVIATIONS * self.deviation > tolerance * share
+
+    def is_under(self, share: float) -> bool:
+        """Return whether the server has far too little, as when its hot key has cooled."""
+        highest = max(each.load for each in self.periods[-PERIODS_MIN:])
+        return max(highest, self.load + DEVIATIONS * self.deviation) < UNDER * share
 
     def slots(self, owned: Sequence[int]) -> dict[int, float]:
         """Return the load of each slot. Those without enough calls share the rest evenly."""
@@ -118,7 +148,7 @@ def _noise_of(periods: Sequence[_Period]) -> float:
 
 def _estimate_of_now(periods: Sequence[_Period]) -> _Estimate:
     """Return the estimate over many periods, or over the last ones if the load has changed."""
-    long, short = _Estimate.of(periods[-PERIODS_MAX:]), _Estimate.of(periods[-PERIODS_MIN:])
+    long, short = _Estimate.of(periods), _Estimate.of(periods[-PERIODS_MIN:])
     # The noise is that of the long time: a few periods with few calls by chance would seem exact.
     noise = _noise_of(long.periods) * math.sqrt(len(long.periods) / PERIODS_MIN)
     return long if abs(long.load - short.load) <= DEVIATIONS * noise else short
@@ -132,18 +162,21 @@ class LoadWatch:
         uneven: the servers that are far from their share. If there are any, call `moves`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, now_s: float) -> None:
         self.look_s = -math.inf
         self.uneven: list[str] = []
         self._periods: dict[str, deque[_Period]] = {}
         self._servers: Mapping[str, ServerWeight] = {}
         self._estimates: dict[str, _Estimate] = {}
         self._scales: dict[str, float] = {}
+        self._at_rest: dict[str, _Estimate] = {}  # the estimates shortly before `_awake_until_s`
+        self._awake_until_s = now_s + AWAKE_S
         self._search_s = -math.inf
         self._moved_s: dict[int, float] = {}  # by slot
 
-    def restart(self, servers: Iterable[str], now_s: float) -> None:
+    def restart(self, servers: Iterable[str], is_for_load: bool, now_s: float) -> None:
         """Forget the loads of the servers whose slots have changed."""
+        self._stay_awake(now_s + (AWAKE_AFTER_MOVE_S if is_for_load else AWAKE_S))
         for address in servers:
             self._periods.pop(address, None)
         self.uneven = []
@@ -161,54 +194,48 @@ class LoadWatch:
         earlier, self._periods = self._periods, {}
         for address, known in servers.items():
             if known.adapts and (loads := loads_of(address)) and loads.span_us:
-                periods = earlier.get(address) or deque(maxlen=2 * PERIODS_MAX)
+                periods = earlier.get(address) or deque(maxlen=PERIODS_MAX)
                 if not periods or periods[-1].loads.number != loads.number:
                     periods.append(_Period.of(loads, known.rating.evidence))
                 self._periods[address] = periods
-        is_busy = any(each[-1].utilisation >= BUSY for each in self._periods.values())
-        is_known = all(len(each) >= PERIODS_MIN for each in self._periods.values())
-        if not (is_busy and is_known and now_s >= self._search_s):
-            return
-        estimates = {a: _estimate_of_now(list(each)) for a, each in self._periods.items()}
-        weights = {address: servers[address].rating.configured for address in estimates}
-        self._estimates, self._scales = estimates, _scales(estimates, weights)
-        scaled = {address: each.load * self._scales[address] for address, each in estimates.items()}
-        level = _level(scaled, weights, [each for each in alone if each in estimates])
-        usual = median_high(each.utilisation for each in estimates.values())
-        for address in estimates:
-            share = level * weights[address] / self._scales[address]
-            is_over = address not in alone and self._is_over(address, share)
-            if is_over or self._is_under(address, share, usual):
-                self.uneven.append(address)
+        if all(len(each) >= PERIODS_MIN for each in self._periods.values()):
+            self._estimates = {a: _estimate_of_now(list(e)) for a, e in self._periods.items()}
+            if self._estimates and self._is_awake(now_s) and now_s >= self._search_s:
+                self.uneven = self._find_uneven(alone)
 
-    def _is_over(self, address: str, share: float) -> bool:
-        """Return whether a server's load exceeds its share by enough to move slots."""
-        now = self._estimates[address]
-        certain = now.load - DEVIATIONS * now.deviation
-        if certain <= TOLERANCE * share or now.utilisation < BUSY:
-            return False
-        if certain > WIDE_TOLERANCE * share:
-            return now.utilisation >= BUSY_FOR_LONG or self._has_changed(address)
-        last = now.periods[-1].loads
-        has_hot_slot = any(work_us >= HOT * last.work_us for _, _, work_us in last.busiest())
-        return has_hot_slot and self._has_changed(address)
-
-    def _is_under(self, address: str, share: float, usual_utilisation: float) -> bool:
-        """Return whether a server has far too little, as when its hot key has cooled."""
-        now = self._estimates[address]
-        if now.load + DEVIATIONS * now.deviation >= UNDER * share or usual_utilisation < BUSY:
-            return False
-        is_empty = now.load < UNDER / 2.0 * share
-        return (is_empty and usual_utilisation >= BUSY_FOR_LONG) or self._has_changed(address)
-
-    def _has_changed(self, address: str) -> bool:
-        """Return whether a server's load differs from that of the minutes before, or may."""
-        earlier = list(self._periods[address])[:-PERIODS_MAX]
-        if len(earlier) < PERIODS_MIN:
+    def _is_awake(self, now_s: float) -> bool:
+        """Return whether slots may move, because the load has changed lately."""
+        # A change that these estimates show only in part is judged before the time ends.
+        if now_s < self._awake_until_s - (PERIODS_MIN + 2) * PERIOD_S:
             return True
-        now, was = self._estimates[address], _Estimate.of(earlier)
-        chance = DEVIATIONS * math.hypot(now.deviation, was.deviation)
-        return abs(now.load - was.load) > chance + SLACK * was.load
+        self._at_rest = self._at_rest or self._estimates
+        if all(each.is_like(self._at_rest.get(a)) for a, each in self._estimates.items()):
+            return now_s < self._awake_until_s
+        self._stay_awake(now_s + AWAKE_S)
+        for periods in self._periods.values():  # The older ones are from before the change.
+            while len(periods) > PERIODS_MIN:
+                periods.popleft()
+        return False  # The next look has estimates without them.
+
+    def _stay_awake(self, until_s: float) -> None:
+        self._awake_until_s, self._at_rest = max(self._awake_until_s, until_s), {}
+
+    def _find_uneven(self, alone: Collection[str]) -> list[str]:
+        estimates = self._estimates
+        weights = {address: self._servers[address].rating.configured for address in estimates}
+        self._scales = scales = _scales(estimates, weights)
+        scaled = {address: each.load * scales[address] for address, each in estimates.items()}
+        level = _level(scaled, weights, [each for each in alone if each in estimates])
+        are_busy = median_high(each.utilisation for each in estimates.values()) >= BUSY
+        return [
+            address
+            for address, each in estimates.items()
+            if (share := level * weights[address] / scales[address])
+            and (
+                (address not in alone and each.is_over(share))
+                or (are_busy and each.is_under(share))
+            )
+        ]
 
     def moves(
         self, owned: Mapping[str, list[int]], now_s: float

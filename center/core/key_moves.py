@@ -21,6 +21,8 @@ SLACK = 0.04
 """Moves bring a server this near to its share. So it takes a real change to exceed TOLERANCE."""
 LARGE = 0.1
 """A slot with this part of an average share may be too large for the room that others have."""
+IDLE = 0.1
+"""A slot with less than this part of an average one's load is not worth a move."""
 TOO_HOT = 0.75
 """A slot with this part of the largest share gets a server to itself, if the others can bear the
 rest. It is less than 1, since a key gets only half of the workers of a server with other slots."""
@@ -94,6 +96,7 @@ class _Plan:
             weights.pop()
             self._level, lowest = level, min(level, lowest)
         self._large = LARGE * load / len(weights)
+        self._idle = IDLE * load / sum(len(each.slots) for each in servers)
         for each in servers:
             each.large_load = sum(it for it in each.slots.values() if it > self._large)
 
@@ -163,11 +166,13 @@ class _Plan:
             taker = takers[0][2]
             if is_alone:
                 is_due = slot not in self._too_hot and load <= self._large
+                if load <= self._idle:  # It may be busy later, so no server should have many.
+                    taker = min((e for *_, e in takers), key=lambda e: len(e.slots) / e.weight)
             else:
                 excess, slack = giver.load - goal, SLACK * goal
                 room = (1.0 + SLACK) * self._level * taker.weight - taker.load
-                is_due = excess > slack / 2.0 and 0.0 < load <= min(excess + slack, room)
-            if is_due and self._move(slot, giver, taker, is_urgent):
+                is_due = excess > slack / 2.0 and self._idle < load <= min(excess + slack, room)
+            if is_due and self._move(slot, giver, taker, is_urgent) and load > self._idle:
                 heapq.heapreplace(takers, (taker.load / taker.weight, taker.address, taker))
 
     def _move(

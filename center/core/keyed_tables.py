@@ -55,7 +55,7 @@ class _Service:
         factors: of the last plan; see `Grant.factor`.
     """
 
-    loads: LoadWatch = field(default_factory=LoadWatch)
+    loads: LoadWatch
     succession: Succession = field(default_factory=Succession)
     settled: tuple[Table, dict[str, float]] | None = None
     factors: dict[str, int] = field(default_factory=dict)
@@ -131,7 +131,9 @@ class KeyedTables:
 
     def plan(self, previous: MapState, name: str) -> tuple[Table, dict[str, Grant], bool]:
         """Return the next table of a service, its grants, and whether they stay as they are."""
-        service = self._services.get(name) or self._services.setdefault(name, _Service())
+        if name not in self._services:
+            self._services[name] = _Service(LoadWatch(self._weights.now_s))
+        service = self._services[name]
         old = previous.tables.get(name)
         if old is not None and len(old.owners) > _OWNERS.size:  # from before the key was declared
             old = None
@@ -145,7 +147,7 @@ class KeyedTables:
             table, reasons = self._evened(table, service)
         moves = _moves(old, table) if old is not None and before and old is not table else {}
         if moves:
-            service.loads.restart(chain(*moves), self._weights.now_s)
+            service.loads.restart(chain(*moves), bool(reasons), self._weights.now_s)
             self.log.add(name, moves, partial(self._reason, name, reasons), self._weights.now_s)
         grants = next_grants(before, self.claims[name], moves, self._stamp)
         for address, grant in grants.items():

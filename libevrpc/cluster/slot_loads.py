@@ -93,14 +93,15 @@ class _Tally:
     key: object = None
     lead: int = 0
 
-    @property
-    def demand(self) -> float:
-        """The multiple of its work that the slot asks for.
+    def demand_s(self, total_s: float) -> float:
+        """Return the work that the slot asks for, given that of all slots.
 
         A key gets half of the workers. If all its calls wait, it may need all. That some wait is
-        usual, and says nothing.
+        usual, and a slot with little of the work waits because of the others.
         """
-        return min(2.0, max(1.0, 2.0 * self.waited / (self.calls or 1)))
+        if self.work_s <= total_s / 4.0:
+            return self.work_s
+        return self.work_s * min(2.0, max(1.0, 2.0 * self.waited / self.calls))
 
 
 class SlotMeter:
@@ -140,7 +141,8 @@ class SlotMeter:
             return self._last
         ended, self._tallies, self._began_s = self._tallies, {}, now_s
         tallies = ended.copy()  # Another thread may still add to it.
-        work_us = {slot: round(1e6 * each.work_s * each.demand) for slot, each in tallies.items()}
+        total_s = sum(each.work_s for each in tallies.values())
+        work_us = {slot: round(1e6 * each.demand_s(total_s)) for slot, each in tallies.items()}
         busiest = heapq.nlargest(LISTED_MAX, work_us, key=work_us.__getitem__)
         listed = [(slot, tallies[slot]) for slot in busiest]
         self.hot_keys = [HotKey(e.key, slot, e.lead / span_s) for slot, e in listed if e.lead > 0]
@@ -149,8 +151,8 @@ class SlotMeter:
             round(1e6 * span_s),
             sum(each.calls for each in tallies.values()),
             sum(work_us.values()),
-            round(1e6 * sum(each.work_s * (each.demand - 1.0) for each in tallies.values())),
-            round(1e6 * math.sqrt(sum(each.squares * each.demand for each in tallies.values()))),
+            max(0, sum(work_us.values()) - round(1e6 * total_s)),
+            round(1e6 * math.sqrt(sum(each.squares for each in tallies.values()))),
             listed=b"".join(_SLOT.pack(at, e.calls, work_us[at]) for at, e in listed),
         )
         return self._last

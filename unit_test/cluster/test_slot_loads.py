@@ -54,6 +54,13 @@ def test_a_slot_whose_calls_mostly_wait_asks_for_more(waited, demand):
     assert [each.key for each in meter.hot_keys] == ["a"]
 
 
+def test_slots_that_wait_because_of_each_other_ask_for_no_more():
+    meter = measured(*[(slot, "", 1.0) for slot in range(5)])
+    for slot in range(5):
+        meter.count_wait(slot)
+    assert meter.last_period(PERIOD_S).held_back_us == 0
+
+
 def test_the_commonest_key_of_a_slot_is_found_and_not_overrated():
     keys = ["hot"] * 60 + [f"cold {each}" for each in range(40)]
     Random(0).shuffle(keys)

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from center.core.key_loads import MOVES_MAX, MOVES_S, RETRY_S, STAY_S
+from center.core.key_loads import AWAKE_S, MOVES_MAX, MOVES_S, RETRY_S, STAY_S
 from center.core.key_moves import ServerLoad, balancing_moves
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.balancing.tags import FIXED_WEIGHT
@@ -248,14 +248,44 @@ def test_a_small_excess_moves_slots_only_if_a_few_suffice(slots, moves):
     assert bool(fleet.moved) == moves
 
 
-@pytest.mark.parametrize(("excess", "moves"), [(0.2, False), (0.4, True)])
-def test_an_excess_that_grows_slowly_must_be_larger(excess, moves):
+@pytest.mark.parametrize(("excess", "moves"), [(0.05, False), (0.2, True)])
+def test_an_excess_that_grows_slowly_is_noticed(excess, moves):
     fleet = tenants((6, 6, 6, 6))
     slots = fleet.give("a", 0.0, 0.0, 0.0, 0.0)
     for step in range(round(excess * 1000)):
         fleet.loads.update(dict.fromkeys(slots, step / 4000))
         fleet.run(PERIOD_S)
     assert bool(fleet.moved) == moves
+
+
+def test_a_load_that_has_stood_for_minutes_is_judged_again_only_after_a_change(monkeypatch):
+    monkeypatch.setattr("center.core.key_loads.BUSY", 0.9)
+    fleet = tenants()
+    fleet.run(AWAKE_S + 10)
+    monkeypatch.undo()  # as if chance had taken an estimate across a threshold
+    fleet.run(100)
+    assert not fleet.moved
+    fleet.give("d", 0.2)
+    fleet.run(45)
+    assert fleet.moved
+
+
+@pytest.mark.parametrize("at_s", range(90, 170, 10))
+def test_a_change_is_noticed_whenever_it_comes(at_s):
+    fleet = tenants((5, 5, 5, 5))
+    fleet.run(at_s)
+    fleet.give("a", 0.1, 0.1, 0.1)
+    fleet.run(45)
+    assert fleet.moved
+
+
+def test_a_large_excess_that_scatters_moves_slots():
+    fleet = tenants((8, 2, 2, 2))
+    slots = [each for each in fleet.loads if fleet.owners()[each] == "a"]
+    for load in (0.08, 0.3) * 4:
+        fleet.loads.update(dict.fromkeys(slots, load))
+        fleet.run(PERIOD_S)
+    assert fleet.moved
 
 
 def test_a_search_in_vain_is_not_repeated_at_once(monkeypatch):
