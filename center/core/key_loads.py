@@ -4,7 +4,7 @@ A move saves and loads state. So the servers must be busy, and one must be far f
 load for a while and beyond chance. `key_moves.py` then chooses the slots.
 
 An estimate near a threshold would cross it at some random later time. So slots move only for
-some minutes after a change. The loads at the end of that time stand until one of them differs.
+some minutes after a change: a jump in the load of any server, or a drift from where it was left.
 """
 
 from __future__ import annotations
@@ -34,8 +34,10 @@ than PERIODS_MIN periods moves nothing."""
 AWAKE_S, AWAKE_AFTER_MOVE_S = 150.0, 70.0
 """Slots may move for this long after a change, which lets an estimate cover PERIODS_MAX. A move
 prolongs that until its effect is known, and MOVES_MAX allows further ones."""
-CHANGE_DEVIATIONS = 5.0
+CHANGE_DEVIATIONS = 4.5
 """A change needs more than DEVIATIONS, since all servers are tested for it for ever."""
+DRIFT = 0.2
+"""A slow change of a server's load by this share counts like a sudden one."""
 BUSY = 0.5
 """The utilisation from which an uneven load moves slots."""
 CALM = 0.4
@@ -68,6 +70,7 @@ class _Period(NamedTuple):
     Attributes:
         demand: the multiple of the reported work that was asked of the server.
         load, noise: that work in a second, and its standard deviation.
+        done: the work in a second that has really run.
     """
 
     loads: SlotLoads
@@ -75,17 +78,17 @@ class _Period(NamedTuple):
     demand: float
     load: float
     noise: float
+    done: float
 
     @classmethod
     def of(cls, loads: SlotLoads, evidence: Evidence) -> _Period:
         """Add the calls that a full server has failed, of which it cannot tell the slots."""
         failed = min(FAILED_MAX, evidence.fault_share) if evidence.load >= FULL_LOAD else 0.0
-        demand = 1.0 / (1.0 - failed)
-        noise = loads.noise_us / loads.span_us
+        demand, done_us = 1.0 / (1.0 - failed), max(1, loads.work_us - loads.held_back_us)
         # A server whose hot key waits for workers has no room for it, however many are idle.
-        done_us = max(1, loads.work_us - loads.held_back_us)
-        utilisation = evidence.load * (1.0 + loads.held_back_us / done_us)
-        return cls(loads, min(1.0, utilisation), demand, demand * loads.load, demand * noise)
+        utilisation = min(1.0, evidence.load * (1.0 + loads.held_back_us / done_us))
+        noise, done = loads.noise_us / loads.span_us, done_us / loads.span_us
+        return cls(loads, utilisation, demand, demand * loads.load, demand * noise, done)
 
 
 class _Estimate(NamedTuple):
@@ -97,20 +100,29 @@ class _Estimate(NamedTuple):
     utilisation: float
 
     @classmethod
-    def of(cls, periods: Sequence[_Period]) -> _Estimate:
-        """Sum up at least two periods."""
-        count, loads = len(periods), [each.load for each in periods]
+    def of(cls, periods: Sequence[_Period], *, done: bool = False) -> _Estimate:
+        """Sum up the load of at least two periods, or only their work that is `done`."""
+        count, loads = len(periods), [each.done if done else each.load for each in periods]
         mean = sum(loads) / count
-        scatter = math.sqrt(sum((each - mean) ** 2 for each in loads) / (count - 1) / count)
-        utilisation = sum(each.utilisation for each in periods) / count
-        return cls(periods, mean, max(scatter, _noise_of(periods)), utilisation)
+        scatter = math.dist(loads, [mean] * count) / math.sqrt(count * (count - 1))
+        noise = math.hypot(*[each.noise for each in periods]) / count
+        utilisation = sum([each.utilisation for each in periods]) / count
+        return cls(periods, mean, max(scatter, noise), utilisation)
 
-    def is_like(self, other: _Estimate | None) -> bool:
-        """Return whether the load has not changed since an earlier estimate."""
-        if other is None:
+    def differs(self, earlier: _Estimate, share: float) -> bool:
+        """Return whether the load has changed by this share, and beyond chance."""
+        chance = CHANGE_DEVIATIONS * math.hypot(self.deviation, earlier.deviation)
+        return abs(self.load - earlier.load) > chance + share * earlier.load
+
+    def has_jumped(self) -> bool:
+        """Return whether the last periods differ from the others.
+
+        It compares the work done, since calls also wait or fail for a while in a steady load.
+        """
+        earlier, last = self.periods[:-PERIODS_MIN], self.periods[-PERIODS_MIN:]
+        if len(earlier) < 2:
             return False
-        chance = CHANGE_DEVIATIONS * math.hypot(self.deviation, _noise_of(other.periods))
-        return abs(self.load - other.load) <= chance + (TOLERANCE - 1.0) * other.load
+        return self.of(last, done=True).differs(self.of(earlier, done=True), SLACK)
 
     def is_over(self, share: float) -> bool:
         """Return whether the server is busy, and exceeds its share by enough to move slots."""
@@ -141,19 +153,6 @@ class _Estimate(NamedTuple):
         return dict.fromkeys(owned, rest) | known
 
 
-def _noise_of(periods: Sequence[_Period]) -> float:
-    """Return the standard deviation of the mean load that independent calls would have."""
-    return math.hypot(*[each.noise for each in periods]) / len(periods)
-
-
-def _estimate_of_now(periods: Sequence[_Period]) -> _Estimate:
-    """Return the estimate over many periods, or over the last ones if the load has changed."""
-    long, short = _Estimate.of(periods), _Estimate.of(periods[-PERIODS_MIN:])
-    # The noise is that of the long time: a few periods with few calls by chance would seem exact.
-    noise = _noise_of(long.periods) * math.sqrt(len(long.periods) / PERIODS_MIN)
-    return long if abs(long.load - short.load) <= DEVIATIONS * noise else short
-
-
 class LoadWatch:
     """The recent loads of the servers of one service, and the limits of its moves.
 
@@ -169,7 +168,7 @@ class LoadWatch:
         self._servers: Mapping[str, ServerWeight] = {}
         self._estimates: dict[str, _Estimate] = {}
         self._scales: dict[str, float] = {}
-        self._at_rest: dict[str, _Estimate] = {}  # the estimates shortly before `_awake_until_s`
+        self._at_rest: dict[str, _Estimate] = {}  # the first whole ones after `_awake_until_s`
         self._awake_until_s = now_s + AWAKE_S
         self._search_s = -math.inf
         self._moved_s: dict[int, float] = {}  # by slot
@@ -198,24 +197,26 @@ class LoadWatch:
                 if not periods or periods[-1].loads.number != loads.number:
                     periods.append(_Period.of(loads, known.rating.evidence))
                 self._periods[address] = periods
-        if all(len(each) >= PERIODS_MIN for each in self._periods.values()):
-            self._estimates = {a: _estimate_of_now(list(e)) for a, e in self._periods.items()}
-            if self._estimates and self._is_awake(now_s) and now_s >= self._search_s:
-                self.uneven = self._find_uneven(alone)
+        if not self._periods or min(map(len, self._periods.values())) < PERIODS_MIN:
+            return
+        self._estimates = {a: _Estimate.of(list(each)) for a, each in self._periods.items()}
+        if any(each.has_jumped() for each in self._estimates.values()):
+            self._stay_awake(now_s + AWAKE_S)
+            for periods in self._periods.values():  # The older ones are from before the change.
+                while len(periods) >= PERIODS_MIN:
+                    periods.popleft()
+        elif now_s >= self._awake_until_s:
+            self._notice_drift(now_s)
+        elif now_s >= self._search_s:
+            self.uneven = self._find_uneven(alone)
 
-    def _is_awake(self, now_s: float) -> bool:
-        """Return whether slots may move, because the load has changed lately."""
-        # A change that these estimates show only in part is judged before the time ends.
-        if now_s < self._awake_until_s - (PERIODS_MIN + 2) * PERIOD_S:
-            return True
-        self._at_rest = self._at_rest or self._estimates
-        if all(each.is_like(self._at_rest.get(a)) for a, each in self._estimates.items()):
-            return now_s < self._awake_until_s
-        self._stay_awake(now_s + AWAKE_S)
-        for periods in self._periods.values():  # The older ones are from before the change.
-            while len(periods) > PERIODS_MIN:
-                periods.popleft()
-        return False  # The next look has estimates without them.
+    def _notice_drift(self, now_s: float) -> None:
+        """Let slots move again if a load has slowly come far from where it was left."""
+        for address, now in self._estimates.items():
+            is_whole = len(now.periods) == PERIODS_MAX
+            if is_whole and now.differs(self._at_rest.setdefault(address, now), DRIFT):
+                self._stay_awake(now_s + AWAKE_S)
+                return
 
     def _stay_awake(self, until_s: float) -> None:
         self._awake_until_s, self._at_rest = max(self._awake_until_s, until_s), {}

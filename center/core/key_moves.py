@@ -146,7 +146,7 @@ class _Plan:
             if each.takes and each not in alone
         ]
         heapq.heapify(takers)
-        for giver in sorted(self._servers, key=lambda each: -each.load / each.weight):
+        for giver in sorted(self._servers, key=lambda e: (e not in alone, -e.load / e.weight)):
             goal = max(self._level * giver.weight, giver.large_load)
             has_excess = giver.load > max((1.0 + SLACK) * goal, goal + giver.margin)
             if takers and (giver in alone or (giver.gives and has_excess)):
@@ -165,7 +165,7 @@ class _Plan:
         for slot, load in sorted(giver.slots.items(), key=lambda each: -each[1]):
             taker = takers[0][2]
             if is_alone:
-                is_due = slot not in self._too_hot and load <= self._large
+                is_due = slot not in self._too_hot
                 if load <= self._idle:  # It may be busy later, so no server should have many.
                     taker = min((e for *_, e in takers), key=lambda e: len(e.slots) / e.weight)
             else:

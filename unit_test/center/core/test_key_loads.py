@@ -248,7 +248,7 @@ def test_a_small_excess_moves_slots_only_if_a_few_suffice(slots, moves):
     assert bool(fleet.moved) == moves
 
 
-@pytest.mark.parametrize(("excess", "moves"), [(0.05, False), (0.2, True)])
+@pytest.mark.parametrize(("excess", "moves"), [(0.1, False), (0.3, True)])
 def test_an_excess_that_grows_slowly_is_noticed(excess, moves):
     fleet = tenants((6, 6, 6, 6))
     slots = fleet.give("a", 0.0, 0.0, 0.0, 0.0)
@@ -280,8 +280,8 @@ def test_a_change_is_noticed_whenever_it_comes(at_s):
 
 
 def test_a_large_excess_that_scatters_moves_slots():
-    fleet = tenants((8, 2, 2, 2))
-    slots = [each for each in fleet.loads if fleet.owners()[each] == "a"]
+    fleet = tenants((0, 1, 1, 1), load=0.15, names="abcdefgh")
+    slots = fleet.give("a", *[0.0] * 8)
     for load in (0.08, 0.3) * 4:
         fleet.loads.update(dict.fromkeys(slots, load))
         fleet.run(PERIOD_S)
