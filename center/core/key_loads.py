@@ -31,9 +31,8 @@ PAUSE_S = PERIOD_S + 2.0
 PERIODS_MIN, PERIODS_MAX = 5, 24
 """An estimate covers so many periods. Their scatter counts as chance, so a burst that is shorter
 than PERIODS_MIN periods moves nothing."""
-AWAKE_S, AWAKE_AFTER_MOVE_S = 150.0, 70.0
-"""Slots may move for this long after a change, which lets an estimate cover PERIODS_MAX. A move
-prolongs that until its effect is known, and MOVES_MAX allows further ones."""
+AWAKE_S = 210.0
+"""Slots may move for this long after a change. It covers PERIODS_MAX, and STAY_S after a move."""
 CHANGE_DEVIATIONS = 4.5
 """A change needs more than DEVIATIONS, since all servers are tested for it for ever."""
 DRIFT = 0.2
@@ -119,10 +118,12 @@ class _Estimate(NamedTuple):
 
         It compares the work done, since calls also wait or fail for a while in a steady load.
         """
-        earlier, last = self.periods[:-PERIODS_MIN], self.periods[-PERIODS_MIN:]
-        if len(earlier) < 2:
-            return False
-        return self.of(last, done=True).differs(self.of(earlier, done=True), SLACK)
+        periods = self.periods
+        return any(
+            self.of(periods[-last:], done=True).differs(self.of(periods[:-last], done=True), SLACK)
+            for last in (PERIODS_MIN, PERIODS_MAX // 2)
+            if len(periods) >= last + 2
+        )
 
     def is_over(self, share: float) -> bool:
         """Return whether the server is busy, and exceeds its share by enough to move slots."""
@@ -175,7 +176,8 @@ class LoadWatch:
 
     def restart(self, servers: Iterable[str], is_for_load: bool, now_s: float) -> None:
         """Forget the loads of the servers whose slots have changed."""
-        self._stay_awake(now_s + (AWAKE_AFTER_MOVE_S if is_for_load else AWAKE_S))
+        if not is_for_load:
+            self._wake(now_s)
         for address in servers:
             self._periods.pop(address, None)
         self.uneven = []
@@ -201,7 +203,7 @@ class LoadWatch:
             return
         self._estimates = {a: _Estimate.of(list(each)) for a, each in self._periods.items()}
         if any(each.has_jumped() for each in self._estimates.values()):
-            self._stay_awake(now_s + AWAKE_S)
+            self._wake(now_s)
             for periods in self._periods.values():  # The older ones are from before the change.
                 while len(periods) >= PERIODS_MIN:
                     periods.popleft()
@@ -215,11 +217,11 @@ class LoadWatch:
         for address, now in self._estimates.items():
             is_whole = len(now.periods) == PERIODS_MAX
             if is_whole and now.differs(self._at_rest.setdefault(address, now), DRIFT):
-                self._stay_awake(now_s + AWAKE_S)
+                self._wake(now_s)
                 return
 
-    def _stay_awake(self, until_s: float) -> None:
-        self._awake_until_s, self._at_rest = max(self._awake_until_s, until_s), {}
+    def _wake(self, now_s: float) -> None:
+        self._awake_until_s, self._at_rest = now_s + AWAKE_S, {}
 
     def _find_uneven(self, alone: Collection[str]) -> list[str]:
         estimates = self._estimates

@@ -270,7 +270,7 @@ def test_a_load_that_has_stood_for_minutes_is_judged_again_only_after_a_change(m
     assert fleet.moved
 
 
-@pytest.mark.parametrize("at_s", range(90, 170, 10))
+@pytest.mark.parametrize("at_s", range(160, 240, 10))
 def test_a_change_is_noticed_whenever_it_comes(at_s):
     fleet = tenants((5, 5, 5, 5))
     fleet.run(at_s)
