@@ -33,7 +33,7 @@ PERIODS_MIN, PERIODS_MAX = 5, 24
 than PERIODS_MIN periods moves nothing."""
 AWAKE_S = 210.0
 """Slots may move for this long after a change. It covers PERIODS_MAX, and STAY_S after a move."""
-CHANGE_DEVIATIONS = 4.5
+CHANGE_DEVIATIONS = 5.0
 """A change needs more than DEVIATIONS, since all servers are tested for it for ever."""
 DRIFT = 0.2
 """A slow change of a server's load by this share counts like a sudden one."""

@@ -78,7 +78,6 @@ class KeyedServer:
         workers = self._workers.get(slot, 0)
         if workers and len(self._running) - len(self._workers) >= self.spare_max:
             self._lines.setdefault(slot, deque()).append(call)
-            self.slots.count_wait(slot)
             return True
         self._workers[slot] = workers + 1
         self._busy_s += work_s
@@ -91,10 +90,10 @@ class KeyedServer:
         running = self._running
         while running and running[0][0] <= until_s:
             now_s, slot, work_s = heapq.heappop(running)
-            self.slots.count(slot, slot, work_s)
+            line = self._lines.get(slot)
+            self.slots.count(slot, slot, work_s, bool(line))
             if workers := self._workers.pop(slot) - 1:
                 self._workers[slot] = workers
-            line = self._lines.get(slot)
             while line and not self._enter(line.popleft(), now_s):
                 pass
             while self._queue and len(running) < WORKERS:

@@ -19,6 +19,9 @@ CALL_S = 50e-6
 """Added to the handler's time of each call, for about what the server spends on it besides."""
 CALL_S_MAX = PERIOD_S
 """A longer call, such as a stream, counts with this time. It would hide all others."""
+BACKLOGGED = 0.99
+"""If others wait after this share of a key's calls, it needs more workers. Less means that it still
+catches up, which is not worth emptying its server."""
 
 _HEAD, _SLOT = struct.Struct("<7Q"), struct.Struct("<HQQ")
 
@@ -82,26 +85,25 @@ class _Tally:
 
     Attributes:
         squares: the sum of the squared times.
-        waited: calls that have found all workers of their key busy.
+        backlogged: the calls at whose end others of their key were waiting for a worker.
         key, lead: the state of Boyer and Moore's majority vote, which needs no table of keys.
     """
 
     calls: int = 0
     work_s: float = 0.0
     squares: float = 0.0
-    waited: int = 0
+    backlogged: int = 0
     key: object = None
     lead: int = 0
 
     def demand_s(self, total_s: float) -> float:
         """Return the work that the slot asks for, given that of all slots.
 
-        A key gets half of the workers. If all its calls wait, it may need all. That some wait is
-        usual, and a slot with little of the work waits because of the others.
+        A key gets half of the workers. If its calls wait all the time, it may need all of them.
+        But a slot with little of the work waits because of the others.
         """
-        if self.work_s <= total_s / 4.0:
-            return self.work_s
-        return self.work_s * min(2.0, max(1.0, 2.0 * self.waited / self.calls))
+        is_held_back = self.backlogged >= BACKLOGGED * self.calls and self.work_s > total_s / 4.0
+        return 2.0 * self.work_s if is_held_back else self.work_s
 
 
 class SlotMeter:
@@ -119,20 +121,17 @@ class SlotMeter:
         self._began_s = now_s
         self._last = SlotLoads()
 
-    def count(self, slot: int, key: object, took_s: float) -> None:
-        """Count a call whose handler is done."""
+    def count(self, slot: int, key: object, took_s: float, others_wait: bool = False) -> None:
+        """Count a call whose handler is done, and whether other calls of its key lack a worker."""
         tally = self._tallies.get(slot) or self._tallies.setdefault(slot, _Tally())
         took_s = CALL_S + (took_s if took_s < CALL_S_MAX else CALL_S_MAX)
         tally.calls += 1
+        tally.backlogged += others_wait
         tally.work_s += took_s
         tally.squares += took_s * took_s
         if tally.lead <= 0:
             tally.key = key
         tally.lead += 1 if tally.key == key else -1
-
-    def count_wait(self, slot: int) -> None:
-        """Count a call that finds all workers of its key busy."""
-        self._tallies.setdefault(slot, _Tally()).waited += 1
 
     def last_period(self, now_s: float) -> SlotLoads:
         """Return the last whole period, after ending the present one if it is due. One thread."""

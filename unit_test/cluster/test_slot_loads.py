@@ -43,21 +43,20 @@ def test_calls_without_handler_time_count_too_and_a_long_one_is_cut():
     assert works_s == pytest.approx([CALL_S_MAX + CALL_S, CALL_S])
 
 
-@pytest.mark.parametrize(("waited", "demand"), [(2, 1.0), (3, 1.5), (4, 2.0), (50, 2.0)])
-def test_a_slot_whose_calls_mostly_wait_asks_for_more(waited, demand):
-    meter = measured(*[(1, "a", 0.25)] * 4)
-    for slot in (*[1] * waited, 2):
-        meter.count_wait(slot)
+@pytest.mark.parametrize(("backlogged", "demand"), [(3, 1), (4, 2)])
+def test_a_slot_whose_calls_wait_all_the_time_asks_for_more(backlogged, demand):
+    meter = SlotMeter(0.0)
+    for number in range(4):
+        meter.count(1, "a", 0.25 - CALL_S, number < backlogged)
     loads = meter.last_period(PERIOD_S)
-    assert list(loads.busiest()) == [(1, 4, 1e6 * demand), (2, 0, 0)]
+    assert list(loads.busiest()) == [(1, 4, 1e6 * demand)]
     assert (loads.work_us, loads.held_back_us) == (1e6 * demand, 1e6 * (demand - 1))
-    assert [each.key for each in meter.hot_keys] == ["a"]
 
 
 def test_slots_that_wait_because_of_each_other_ask_for_no_more():
-    meter = measured(*[(slot, "", 1.0) for slot in range(5)])
+    meter = SlotMeter(0.0)
     for slot in range(5):
-        meter.count_wait(slot)
+        meter.count(slot, "", 1.0, others_wait=True)
     assert meter.last_period(PERIOD_S).held_back_us == 0
 
 

@@ -91,7 +91,7 @@ class Gate:
                 return inner(call, arguments)
             finally:
                 if visit := call.visit:
-                    count(visit[2], key, monotonic_s() - call.started_s)
+                    count(visit[2], key, monotonic_s() - call.started_s, line in self.lines)
                 leave(call, line)
 
         async def around_async(call: ServerCall, arguments: Any) -> Any:
@@ -195,8 +195,6 @@ class Gate:
             if has_room := has_waited or len(line) < self._line_max:
                 line[call] = slot
                 line.move_to_end(call, last=not has_waited)
-        if not has_waited:
-            self.meter.count_wait(slot)
         if not has_room:
             text = f"{len(line)} calls of {self.slots.name} wait for this key already"
             refuse(call, Refusal.from_errno(Errno.LIMIT, text))

@@ -58,9 +58,7 @@ class Loaded(Fleet):
             for slot, load in self.loads.items():
                 took_s = CALL_S / self.speeds.get(owners[slot], 1.0)
                 for _ in range(round(load * PERIOD_S / CALL_S)):
-                    self._meters[owners[slot]].count(slot, slot, took_s)
-                    if slot in self.waiting:
-                        self._meters[owners[slot]].count_wait(slot)
+                    self._meters[owners[slot]].count(slot, slot, took_s, slot in self.waiting)
             self.hand_over(round(PERIOD_S))
             if moved := [at for at, each in enumerate(self.owners()) if each != owners[at]]:
                 self.history.append((self.now_s, moved))
