@@ -69,7 +69,8 @@ class _Period(NamedTuple):
     Attributes:
         demand: the multiple of the reported work that was asked of the server.
         load, noise: that work in a second, and its standard deviation.
-        done: the work in a second that has really run.
+        done: the work in a second that has really run. Only this shows a change, since calls also
+            wait or fail for minutes in a steady load.
     """
 
     loads: SlotLoads
@@ -114,10 +115,7 @@ class _Estimate(NamedTuple):
         return abs(self.load - earlier.load) > chance + share * earlier.load
 
     def has_jumped(self) -> bool:
-        """Return whether the last periods differ from the others.
-
-        It compares the work done, since calls also wait or fail for a while in a steady load.
-        """
+        """Return whether the work done in the last periods differs from that in the others."""
         periods = self.periods
         return any(
             self.of(periods[-last:], done=True).differs(self.of(periods[:-last], done=True), SLACK)
@@ -214,8 +212,8 @@ class LoadWatch:
 
     def _notice_drift(self, now_s: float) -> None:
         """Let slots move again if a load has slowly come far from where it was left."""
-        for address, now in self._estimates.items():
-            is_whole = len(now.periods) == PERIODS_MAX
+        for address, periods in self._periods.items():
+            now, is_whole = _Estimate.of(list(periods), done=True), len(periods) == PERIODS_MAX
             if is_whole and now.differs(self._at_rest.setdefault(address, now), DRIFT):
                 self._wake(now_s)
                 return

@@ -118,8 +118,8 @@ class Fleet:
             database.execute("PRAGMA journal_mode = WAL")
             database.execute("CREATE TABLE counts (user TEXT PRIMARY KEY, calls INTEGER)")
         client = RpcClient(centers.target(), edition="0.4", state_dir=str(centers.folder))
-        self._client = stack.enter_context(client)
         stack.callback(lambda: [process.kill() for process, _ in self.servers])
+        self._client = stack.enter_context(client)
 
     def add(self, count: int = 1, listen: str = "127.0.0.1:0") -> None:
         """Start servers, and wait until they listen."""
