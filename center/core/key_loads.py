@@ -199,7 +199,10 @@ class LoadWatch:
                 self._periods[address] = periods
         if not self._periods or min(map(len, self._periods.values())) < PERIODS_MIN:
             return
-        self._estimates = {a: _Estimate.of(list(each)) for a, each in self._periods.items()}
+        self._estimates = {  # The first period may hold the change, and would add much scatter.
+            address: _Estimate.of(list(each)[len(each) > PERIODS_MIN :])
+            for address, each in self._periods.items()
+        }
         if any(each.has_jumped() for each in self._estimates.values()):
             self._wake(now_s)
             for periods in self._periods.values():  # The older ones are from before the change.

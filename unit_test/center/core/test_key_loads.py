@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from center.core.key_loads import AWAKE_S, MOVES_MAX, MOVES_S, RETRY_S, STAY_S
+from center.core.key_loads import AWAKE_S, MOVES_MAX, MOVES_S, RETRY_S, STAY_S, LoadWatch
 from center.core.key_moves import ServerLoad, balancing_moves
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.balancing.tags import FIXED_WEIGHT
@@ -465,3 +465,14 @@ def test_no_choice_raises_the_highest_load_or_moves_a_slot_twice(seed):
     after = max(each.load / each.weight for each in servers)
     assert after <= max(before, 1.1 * level)
     assert after <= 1.25 * max(level, hottest)
+
+
+def test_of_two_servers_one_can_have_a_slot_to_itself():
+    servers = [ServerLoad("a", 1.0, {0: 5.0, 1: 1.0}), ServerLoad("b", 1.0, {2: 1.0, 3: 1.0})]
+    assert balancing_moves(servers, ()) == [(1, "a", "b")]
+
+
+def test_nothing_moves_between_servers_that_have_lost_their_slots():
+    watch = LoadWatch(0.0)
+    watch.uneven = ["a"]
+    assert watch.moves({"a": []}, 0.0) == ([], {})
