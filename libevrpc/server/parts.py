@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     import ssl
 
     from libevrpc.net.tls import ServerTls
-    from libevrpc.protocols.http.report import Table
 
 _TOKENS = "list of tokens, with any that you have removed,"
 """What the warning about an invalid token file names as still in use."""
@@ -108,9 +107,10 @@ class ServerParts:
             settings, self.state, self.policy, hooks, self.threads, self.membership
         )
         self.own_pages = OwnPages(
-            settings, self._read_for_pages, lambda: self.services.offers, watch, self._key_tables
+            settings, self._read_for_pages, lambda: self.services.offers, watch
         )
-        self.own_pages.pages._metrics_ += self._tls_metrics, self._key_metrics
+        self.own_pages.pages._metrics_.append(self._tls_metrics)
+        self.services.on_keys = lambda keys: keys.show_on(self.own_pages.pages)
         with settings.located():
             self.adapters = factories.adapters(settings.wires, self._adapter_context())
         self.lifecycle = Lifecycle(
@@ -131,12 +131,6 @@ class ServerParts:
 
     def _tls_metrics(self) -> Iterable[Metric]:
         return () if self.threads.tls is None else self.threads.tls.metrics()
-
-    def _key_metrics(self) -> Iterable[Metric]:
-        return () if self.services.keys is None else self.services.keys.metrics()
-
-    def _key_tables(self, is_admin: bool) -> Sequence[Table]:
-        return () if self.services.keys is None else self.services.keys.tables(is_admin)
 
     def _services_text(self) -> str:
         return services_text(self.services.offers, self.server.statistics(), self.server.settings)

@@ -66,6 +66,7 @@ class ServiceTable:
         membership: Membership,
     ) -> None:
         self.keys: Keys | None = None
+        self.on_keys: Callable[[Keys], object] = bool  # called when `keys` is made
         self._settings = settings
         self._forks = settings.processes > 1
         self._decoded_bytes_max = settings.decoded_bytes_max
@@ -197,6 +198,7 @@ class ServiceTable:
 
             self.keys = Keys(self._settings, self._policy, self._threads.wait_for)
             self._membership.owners = self.keys.owners
+            self.on_keys(self.keys)
             if self._state.is_serving:
                 self.keys.start(self._membership.address)
         return self.keys

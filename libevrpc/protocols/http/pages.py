@@ -85,6 +85,7 @@ class Pages:
     # _probes_, _monitors_: built-in pages for GET, the former public. Routes take precedence.
     # _menu_: the monitors that each of them links to.
     # _metrics_: functions that return further `Metric`s for /metrics.
+    # _tables_: functions that return further `Table`s for /status, for an admin or not.
     # _stopping_: returns whether new calls are refused; None if the server has no HTTP.
 
     __slots__ = (
@@ -94,6 +95,7 @@ class Pages:
         "_probes_",
         "_routes_",
         "_stopping_",
+        "_tables_",
         "_upgrades_",
     )
 
@@ -105,6 +107,7 @@ class Pages:
         self._monitors_: dict[str, MonitorPage] = {}
         self._menu_ = ["status", "connections", "rpcz", "metrics", "docs"]
         self._metrics_: list[Callable[[], Iterable[Any]]] = []
+        self._tables_: list[Callable[[bool], Iterable[Any]]] = []
 
     def add(
         self,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 from math import inf
 
@@ -11,8 +11,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.derived import tls_mode
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError, UsageError
-from libevrpc.observe.metrics import Metric
-from libevrpc.protocols.http.report import Table
+from libevrpc.protocols.http.pages import Pages
 from libevrpc.registry.targets import parse_targets
 from libevrpc.server.calls.call import running_call
 from libevrpc.server.calls.policy import CallPolicy
@@ -72,13 +71,10 @@ class Keys:
             for each in self._services()
         )
 
-    def metrics(self) -> Iterable[Metric]:
-        """Return the metrics of the services. Thread-safe."""
-        return key_metrics(self._services())
-
-    def tables(self, is_admin: bool) -> Sequence[Table]:
-        """Return the tables of the services for /status. Thread-safe."""
-        return key_tables(self._services(), is_admin)
+    def show_on(self, pages: Pages) -> None:
+        """Add the services to /metrics and /status."""
+        pages._metrics_.append(lambda: key_metrics(self._services()))
+        pages._tables_.append(lambda is_admin: key_tables(self._services(), is_admin))
 
     def _services(self) -> list[KeyedService]:
         return [each.service for each in self._served.values()]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 from libevrpc import gil, native
@@ -90,13 +89,7 @@ class Monitor:
         stuck = self._watch.stuck.total
         return Figures(self._counts, self._state(), methods, dict(errors), stuck=stuck)
 
-    def page(
-        self,
-        request: HttpRequest,
-        pages: Pages,
-        key_tables: Callable[[bool], Sequence[Table]],
-        whole: Whole | None = None,
-    ) -> HttpReply:
+    def page(self, request: HttpRequest, pages: Pages, whole: Whole | None = None) -> HttpReply:
         """Return the page that the request names; with `whole`, that of all processes."""
         path = request.head.path
         if path in ("/connections", "/rpcz"):
@@ -106,9 +99,8 @@ class Monitor:
             figures = whole.gather(path == "/metrics") if whole else self.figures()
             if path != "/metrics":
                 title = f"Server {whole.address if whole else self._address}"
-                report = self._status(title, figures)
-                tables = [*report.tables, *key_tables(request.is_admin)]
-                return render(request, replace(report, tables=tables), pages._menu_)
+                more = [each for read in pages._tables_ for each in read(request.is_admin)]
+                return render(request, self._status(title, figures, more), pages._menu_)
             own = () if whole else (each for read in pages._metrics_ for each in read())
             text = exposition([*self._metrics(figures), *own], figures.families if whole else None)
         except ImportError:
@@ -126,7 +118,7 @@ class Monitor:
             return "NOT_READY"
         return "REGISTERING" if self._standing.awaits_registry else "SERVING"
 
-    def _status(self, title: str, figures: Figures) -> Report:
+    def _status(self, title: str, figures: Figures, more: Sequence[Table]) -> Report:
         counts, errors = figures.counts, Counter[tuple[str, ...]]()
         for key, number in figures.errors.items():
             errors[key[:2]] += number
@@ -161,10 +153,10 @@ class Monitor:
         columns = "method runs calls errors in_flight limit mean_ms p50_below_ms p99_below_ms"
         if not figures.processes:
             table = Table("methods", columns, rows, "Since the start of this process.")
-            return Report(title, facts, [table])
+            return Report(title, facts, [table, *more])
         table = Table("methods", columns, rows, "Of all processes, since the start of the server.")
         processes = Table("processes", " ".join(ProcessRow._fields), figures.processes)
-        return Report(title, facts, [table, processes])
+        return Report(title, facts, [table, processes, *more])
 
     def _connections(self) -> Report:
         names = "accepted", "overflowed", "timed_out"

@@ -18,7 +18,6 @@ from libevrpc.server.thread_pool import PoolThread
 
 if TYPE_CHECKING:
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
-    from libevrpc.protocols.http.report import Table
     from libevrpc.server.monitoring.monitor import Monitor
 
 
@@ -38,7 +37,6 @@ class OwnPages:
     Args:
         read: returns the server's first address and its present state.
         offers: returns its services.
-        key_tables: returns the tables of its declared keys, for an admin or not.
 
     Attributes:
         child: set in a child process before it serves.
@@ -51,9 +49,7 @@ class OwnPages:
         read: Callable[[], tuple[str, Sequence[PoolThread], ServerStatistics, Standing]],
         offers: Callable[[], Mapping[str, Offer]],
         watch: StuckWatch,
-        key_tables: Callable[[bool], Sequence[Table]],
     ) -> None:
-        self._key_tables = key_tables
         self._watch = watch
         self._read = read
         self._offers = offers
@@ -89,10 +85,9 @@ class OwnPages:
 
         address, monitor = self._monitor()
         child = self.child
-        whole = None
-        if child is not None and request.port not in child.ports:
-            whole = Whole(address, child.gather, child.gather_running)
-        return monitor.page(request, self.pages, self._key_tables, whole)
+        if child is None or request.port in child.ports:
+            return monitor.page(request, self.pages)
+        return monitor.page(request, self.pages, Whole(address, child.gather, child.gather_running))
 
     def _docs(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.docs import docs_page
