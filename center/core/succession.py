@@ -73,7 +73,7 @@ class Succession:
         for address in filter(owned.get, leaving):
             factor = factors.get(address, USUAL_FACTOR)
             vacancies[address] = _Vacancy(now_s, factor, address not in crashed)
-        renamed = {}
+        renamed: dict[str, str] = {}
         # A server that returns to its address has the first claim to its own place.
         for address in sorted(joining, key=lambda each: each not in vacancies):
             free = (each for each in reversed(vacancies) if each not in staying)
