@@ -348,15 +348,13 @@ class ClusterView:
                 self._links(servers),
             ),
             self._departed(name),
-            *key_tables(
-                self._map or MapState(),
-                name,
-                self._overview.figures,
-                self._overview.moves(),
-                self._links(servers),
-            ),
+            *self._key_tables(name, servers),
         )
         return Report(f"Service {name}", facts, tables, ("name", name))
+
+    def _key_tables(self, name: str, servers: Iterable[ServerEntry]) -> list[Table]:
+        served, overview = self._map or MapState(), self._overview
+        return key_tables(served, name, overview.figures, overview.moves(), self._links(servers))
 
     def _explain_weight(self, entry: ServerEntry, announced: float | None, reasons: Reasons) -> str:
         """Return why a server has its weight."""

@@ -17,6 +17,7 @@ from libevrpc.cluster.ownership import (
     grants_in,
     next_grants,
     next_stamp,
+    owners_of,
     slots_in,
 )
 
@@ -285,3 +286,9 @@ def test_a_table_of_another_size_grants_nothing(new):
     new.take(part(slots=512, a=A, b=B))
     assert not new.served_count
     assert new.other_owner(1) is None
+
+
+def test_the_owners_of_a_key_are_named_for_each_service_with_servers():
+    tables = ServiceTable(("b.B", "a.A"), (0,), bytes(2)), ServiceTable(("c.C",), (), b"")
+    cluster = ClusterMap("c", 1, 1, (ServerEntry("s:1", ("a.A", "b.B")),), tables)
+    assert owners_of(cluster, b"ada") == [("a.A", 0, "s:1", "UP"), ("b.B", 0, "s:1", "UP")]

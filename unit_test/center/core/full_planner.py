@@ -3,7 +3,7 @@
 import math
 from collections import Counter, defaultdict
 from dataclasses import replace
-from statistics import median_high
+from statistics import fmean, median_high
 
 from center.core.assignment import USUAL_POLICY, Assigned, assign
 from center.core.costs import CALM_LOAD, Rating, rate_group
@@ -11,6 +11,7 @@ from center.core.loans import updated_loans, without_repaid
 from center.core.members import WEIGHT_MIN
 from center.core.tables import RELIEF_S, RELIEF_SHARE
 from center.core.weights import (
+    CROWDED_LOAD,
     INHERITED,
     REST_MIN,
     UNIT,
@@ -102,6 +103,19 @@ class FullPlanner:
                 known.rating = Rating(entry.weight)
                 known.since_s = -math.inf
             known.used = self._ramped(known, now_s)
+        for services in dict.fromkeys(entry.services for entry in new):
+            offers = ([e for e in servers if name in e.services] for name in services)
+            up = (each for each in min(offers, key=len) if each.state is ServerState.UP)
+            group = (self._known[each.address] for each in up)
+            self._end_starts([known for known in group if known.adapts], now_s)
+
+    def _end_starts(self, group, now_s):
+        started_s = now_s - self._weights.slow_start_s
+        older = [known.rating.evidence.load for known in group if known.since_s <= started_s]
+        for known in group if older and fmean(older) >= CROWDED_LOAD else ():
+            if known.since_s > started_s:
+                known.since_s, known.factor_s = started_s - 1.0, now_s
+                known.used = self._ramped(known, now_s)
 
     def _add_known(self, previous, servers, new, now_s):
         published = {each.address: each.weight for each in previous.servers if each.weight > 0}
@@ -141,6 +155,7 @@ class FullPlanner:
     def _adjust_weights(self, groups, now_s):
         policy, due = (self._weights, [])
         for group in groups:
+            self._end_starts(group, now_s)
             rate_group([known.rating for known in group], now_s)
             if self._is_due(group, now_s):
                 due.append(group)
