@@ -1,6 +1,9 @@
 """Short runs of the simulator of uneven keys, and planted bugs that it must find."""
 
 import json
+import subprocess
+import sys
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -15,6 +18,8 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(240),
 ]
+
+ROOT = Path(__file__).resolve().parents[3]
 
 
 def played(kind, servers, load, span_s, seed=0):
@@ -49,8 +54,9 @@ def test_a_threshold_alone_would_follow_chance(monkeypatch):
 def test_a_trace_is_replayed(tmp_path, capsys):
     trace, rng = tmp_path / "trace", Random(0)
     trace.write_text("\r\n".join(str(rng.randrange(15)) for _ in range(30_000)), "utf-16")
-    assert skew.main(["--trace", str(trace), "--servers", "4", "--seeds", "1"]) == 0
-    row = json.loads(capsys.readouterr().out)
+    # From Python 3.14 on, a pool starts a fork server, which must not outlive this test.
+    command = [sys.executable, "-m", skew.__name__, "--servers", "4", "--seeds", "1"]
+    row = json.loads(subprocess.check_output([*command, "--trace", trace], cwd=ROOT))
     assert row["calls"] == 30_000
     assert row["busiest"]["defaults"] < row["busiest"]["fixed"]
     trace.write_text("too few keys")
