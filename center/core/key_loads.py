@@ -158,11 +158,13 @@ class LoadWatch:
     Attributes:
         look_s: when to call `look` next.
         uneven: the servers that are far from their share. If there are any, call `moves`.
+        cooled: the servers with one slot that is no longer hot, however quiet the others are.
     """
 
     def __init__(self, now_s: float) -> None:
         self.look_s = -math.inf
         self.uneven: list[str] = []
+        self.cooled: list[str] = []
         self._periods: dict[str, deque[_Period]] = {}
         self._servers: Mapping[str, ServerWeight] = {}
         self._estimates: dict[str, _Estimate] = {}
@@ -178,7 +180,7 @@ class LoadWatch:
             self._wake(now_s)
         for address in servers:
             self._periods.pop(address, None)
-        self.uneven = []
+        self.uneven, self.cooled = [], []
         self.look_s = now_s + PAUSE_S
 
     def look(
@@ -203,6 +205,7 @@ class LoadWatch:
             address: _Estimate.of(list(each)[len(each) > PERIODS_MIN :])
             for address, each in self._periods.items()
         }
+        self.cooled = _cooled(self._estimates, alone)
         if any(each.has_jumped() for each in self._estimates.values()):
             self._wake(now_s)
             for periods in self._periods.values():  # The older ones are from before the change.
@@ -288,6 +291,13 @@ class LoadWatch:
             margin=DEVIATIONS / 2.0 * estimate.deviation * scale,
             gives=estimate.utilisation >= CALM,
         )
+
+
+def _cooled(estimates: Mapping[str, _Estimate], alone: Collection[str]) -> list[str]:
+    """Return those of the servers with one slot that have lately had far less than the mean."""
+    peaks = {a: max(e.load for e in each.periods[-PERIODS_MIN:]) for a, each in estimates.items()}
+    cool = UNDER * sum(peaks.values()) / len(peaks)
+    return [each for each in alone if peaks.get(each, math.inf) <= cool]
 
 
 def _level(loads: Mapping[str, float], weights: Mapping[str, float], alone: list[str]) -> float:

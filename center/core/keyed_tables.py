@@ -53,12 +53,22 @@ class _Service:
     Attributes:
         settled: the table that matches these weights.
         factors: of the last plan; see `Grant.factor`.
+        configured: the weights of the servers that could own slots in that plan.
     """
 
     loads: LoadWatch
     succession: Succession = field(default_factory=Succession)
     settled: tuple[Table, dict[str, float]] | None = None
     factors: dict[str, int] = field(default_factory=dict)
+    configured: dict[str, float] = field(default_factory=dict)
+
+    def note_servers(self, servers: Iterable[ServerWeight]) -> None:
+        """Give the server of a cooled slot its share again if the servers or weights change."""
+        configured = {each.entry.address: each.rating.configured for each in servers}
+        if configured != self.configured:
+            for address in self.loads.cooled:
+                self.factors.pop(address, None)
+        self.configured = configured
 
 
 class KeyedTables:
@@ -174,6 +184,7 @@ class KeyedTables:
         suspects = [
             each.entry.address for each in wanting if each.entry.state is ServerState.SUSPECT
         ]
+        service.note_servers([*active, *map(servers.__getitem__, suspects)])
         before = None if old is None else Assigned(old.members, old.owners)
         if before is not None and grants:
             staying = {*suspects, *(each.entry.address for each in active)} or members
@@ -293,6 +304,9 @@ def _complete_factors(
     slots = sum(each.rating.configured * factors[each.entry.address] for each in adapting)
     weight = sum(each.rating.configured for each in adapting)
     mean = round(slots / (weight or 1.0)) or USUAL_FACTOR
+    if not slots and any(each.entry.address not in factors for each in active):
+        # Only servers of hot slots are left. With their factor 0, a new one would get all slots.
+        factors.update((each.entry.address, mean) for each in adapting)
     for address in claimants:
         factors.setdefault(address, mean)
     factors.update((each.entry.address, mean) for each in active if not each.adapts)

@@ -8,6 +8,7 @@ import pytest
 
 from center.core.key_loads import AWAKE_S, MOVES_MAX, MOVES_S, RETRY_S, STAY_S, LoadWatch
 from center.core.key_moves import ServerLoad, balancing_moves
+from center.core.succession import VACANT_S
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.balancing.tags import FIXED_WEIGHT
 from libevrpc.cluster.clustermap import ServerState
@@ -425,6 +426,43 @@ def test_a_slot_keeps_its_server_to_itself_when_others_come_and_go(placed):
     assert placed.slots_of("a") == slots
     placed.stop("h")
     assert placed.shares() == {"a": 1.0}
+    placed.report("i", Claim("i"))  # It takes the place of "h".
+    placed.hand_over(35)
+    assert placed.slots_of("a") == slots
+
+
+def test_the_last_server_of_a_hot_slot_shares_evenly_with_a_later_one(placed):
+    for name in "bcd":
+        placed.stop(name)
+    placed.wait(round(VACANT_S))
+    placed.report("e", Claim("e"))
+    placed.hand_over(15)
+    assert 0.0 < placed.shares()["e"] < 0.4
+    placed.hand_over(20)
+    assert placed.shares() == {"a": 0.5, "e": 0.5}
+
+
+@pytest.mark.parametrize(("change", "share"), [("stop", 1 / 3), ("join", 0.2), ("weight", 0.5)])
+def test_a_cooled_slot_loses_its_server_at_the_next_change(placed, change, share):
+    placed.loads.clear()
+    placed.run(120)
+    assert len(placed.slots_of("a")) == 1
+    if change == "stop":
+        placed.stop("d")
+    elif change == "join":
+        placed.report("e", Claim("e"))
+    else:
+        placed.report("a", Claim("a"), weight=3.0)
+    placed.hand_over(35)
+    assert placed.shares()["a"] == pytest.approx(share, abs=0.01)
+
+
+def test_a_hot_slot_keeps_its_server_through_a_change_at_night(placed):
+    placed.loads = {slot: load / 3 for slot, load in placed.loads.items()}
+    placed.run(120)
+    placed.stop("d")
+    placed.hand_over(35)
+    assert len(placed.slots_of("a")) == 1
 
 
 # -- the choice of slots --------------------------------------------------------------
