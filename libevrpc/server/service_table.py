@@ -237,5 +237,7 @@ class ServiceTable:
 
     def _serve(self, methods: MethodTable) -> None:
         self.methods = methods
+        if self.keys is not None:
+            self.keys.note_services(len(self.offers))
         for thread in self._threads.pool:
             thread.calls.methods = methods  # A loop sees either the old table or the new one.

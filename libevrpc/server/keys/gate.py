@@ -31,7 +31,7 @@ class Gate:
     A key always gets one worker. The further calls of all keys together get fewer than half of the
     workers. The rest wait in the *line* of their key, without a thread, until one of its calls
     returns. A key's streams have a second line, since they may never return. A hot slot that has
-    its server to itself gets all workers, like a service without a key. Thread-safe.
+    its server to itself gets all workers, unless other services need them. Thread-safe.
 
     Args:
         workers, line_max: the settings `workers` and `queue_max`.
@@ -41,6 +41,7 @@ class Gate:
         workers: by line, how many its calls have. A line is named by its key, or by `(key,)`.
         lines: the waiting calls of each, with their slot.
         meter: counts the load of the slots.
+        is_only_service: whether the server offers no other; `share_workers` applies a change.
     """
 
     __slots__ = ("__dict__", "lines", "slots", "workers")  # C reads only slots
@@ -62,6 +63,7 @@ class Gate:
         self._workers_max = workers
         self._spare_workers = self._spare_max = (workers - 1) // 2
         self.meter = SlotMeter(monotonic_s())
+        self.is_only_service = False
         self.workers: dict[object, int] = {}
         self.lines: dict[object, OrderedDict[ServerCall, int]] = {}
 
@@ -91,7 +93,8 @@ class Gate:
                 return inner(call, arguments)
             finally:
                 if visit := call.visit:
-                    count(visit[2], key, monotonic_s() - call.started_s, line in self.lines)
+                    is_held_back = line in self.lines and self.lacks_workers(key)
+                    count(visit[2], key, monotonic_s() - call.started_s, is_held_back)
                 leave(call, line)
 
         async def around_async(call: ServerCall, arguments: Any) -> Any:
@@ -180,9 +183,17 @@ class Gate:
 
     def share_workers(self, slots_served: int) -> None:
         """Set how many workers the further calls of keys may have. Under the lock."""
-        spare_max = (self._workers_max - 1) // (1 if slots_served == 1 else 2)
+        is_alone = self.is_only_service and slots_served == 1
+        spare_max = (self._workers_max - 1) // (1 if is_alone else 2)
         self._spare_workers += spare_max - self._spare_max
         self._spare_max = spare_max
+
+    def lacks_workers(self, key: object) -> bool:
+        """Return whether a key with a line would do more work if it had the server to itself."""
+        with self.slots.lock:
+            entries = (each.by_key.get(key) for each in self.slots.values.values())
+            # Further workers would only wait in `hold` too.
+            return self.is_only_service and not any(each and each.waiters for each in entries)
 
     def _join_line(self, call: ServerCall, name: object, slot: int) -> None:
         has_waited = call.was_postponed

@@ -166,7 +166,7 @@ class Handover:
         return kind(StatusCode.UNAVAILABLE, f"{self._slots.name} has lost the key: {reason}")
 
     def _forget(self, entries: list[Entry], reason: str) -> None:
-        self._slots.counts[KeyCount.KEYS_ABANDONED] += len(entries)
+        self._slots.counts[KeyCount.KEYS_ABANDONED] += sum(e.values.has_save for e in entries)
         for entry in entries:
             entry.values.forget(entry, self._error(RpcError, reason))
 

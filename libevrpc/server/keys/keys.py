@@ -76,6 +76,11 @@ class Keys:
         pages._metrics_.append(lambda: key_metrics(self._services()))
         pages._tables_.append(lambda is_admin: key_tables(self._services(), is_admin))
 
+    def note_services(self, count: int) -> None:
+        """Take the number of services that the server offers, with or without a key."""
+        for service in self._services():
+            service.note_services(count)
+
     def _services(self) -> list[KeyedService]:
         return [each.service for each in self._served.values()]
 

@@ -81,6 +81,12 @@ class KeyedService:
         self.slots.fences = self.owner.fences
         return self.detours.forwarder
 
+    def note_services(self, count: int) -> None:
+        """Take the number of services that share the server's workers, including this one."""
+        with self.slots.lock:
+            self.gate.is_only_service = count == 1
+            self.gate.share_workers(self.owner.served_count if self.owner else KEY_SLOTS)
+
     def _count_forwarded(self) -> None:
         with self.slots.lock:
             self.slots.counts[KeyCount.CALLS_FORWARDED] += 1

@@ -4,6 +4,7 @@ import json
 import threading
 import urllib.request
 from base64 import b64encode
+from contextlib import contextmanager
 from zlib import crc32
 
 import pytest
@@ -13,6 +14,7 @@ import libevrpc
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.cli.main import main
 from libevrpc.config.credentials import write_secret
+from libevrpc.server.keys.values import KeyCount
 from unit_test.support.fleets import KEYS, Counter, Fleet, counting, keys_of, owners_among
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -194,3 +196,79 @@ def test_a_hot_key_gets_a_server_and_all_its_workers_and_no_count_is_lost(
     assert [each.result() for each in callers] == [None] * 6
     assert naps.where("hot") == hot_server.address
     assert hot_server.address not in set(map(naps.where, KEYS))
+
+
+@libevrpc.service(key="user")
+class Crowded:
+    """Has values without a `save`."""
+
+    def __init__(self):
+        self.values = libevrpc.PerKey(lambda key, fence: [])
+        self.entered, self.release = [], threading.Event()
+
+    def block(self, user: str, shared: bool) -> None:
+        with self.values.hold(user, shared=shared):
+            self.entered.append(user)
+            self.release.wait(WAIT_S)
+
+
+@contextmanager
+def crowded_key(pool, others, shared):
+    """Serve a cache with 5 workers, and make 6 calls for one key. Yield it and its service."""
+    cache = Crowded()
+    with libevrpc.RpcServer("127.0.0.1:0", workers=5) as server:
+        for each in (cache, *others):
+            server.add_object(each)
+        [service] = server._parts.services.keys._services()  # noqa: SLF001
+        with libevrpc.RpcClient(server.address) as cache.client:
+            block = cache.client.proxy(Crowded).block
+            calls = [pool.submit(block, "hot", shared) for _ in range(6)]
+            try:
+                wait_until(lambda: len(service.gate.lines.get("hot", ())) == 3)
+                yield cache, service
+            finally:
+                cache.release.set()
+                assert [each.result() for each in calls] == [None] * 6
+
+
+@libevrpc.service
+class Bystander:
+    def ping(self) -> None:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("others", "shared", "lacks"),
+    [((), True, True), ((), False, False), ((Bystander(),), True, False)],
+)
+def test_a_key_lacks_workers_only_if_it_could_get_and_use_more(pool, others, shared, lacks):
+    with crowded_key(pool, others, shared) as (cache, service):
+        wait_until(lambda: len(cache.entered) == (3 if shared else 1))
+        wait_until(lambda: service.gate.lacks_workers("hot") == lacks)
+
+
+@pytest.mark.parametrize(("others", "workers"), [((), 5), ((Bystander(),), 3)])
+def test_the_only_slot_of_a_server_leaves_workers_for_other_services(pool, others, workers):
+    with crowded_key(pool, others, True) as (cache, service):
+        with service.slots.lock:
+            service.gate.share_workers(1)
+        calls = [pool.submit(cache.client.proxy(Crowded).block, "hot", True) for _ in range(2)]
+        wait_until(lambda: len(cache.entered) + len(service.gate.lines["hot"]) == 8)
+        assert len(cache.entered) == workers
+        cache.release.set()
+        assert [each.result() for each in calls] == [None] * 2
+
+
+def test_a_value_without_a_save_is_not_counted_as_abandoned(pool, caplog):
+    cache = Crowded()
+    with libevrpc.RpcServer("127.0.0.1:0", drain_s=0.1) as server:
+        server.add_object(cache)
+        [service] = server._parts.services.keys._services()  # noqa: SLF001
+        with libevrpc.RpcClient(server.address) as client:
+            call = pool.submit(client.proxy(Crowded).block, "hot", False)
+            wait_until(lambda: cache.entered)
+            server.remove_service("Crowded")
+            assert call.exception()
+            cache.release.set()
+    assert "keys are abandoned" in caplog.text
+    assert service.slots.counts[KeyCount.KEYS_ABANDONED] == 0
