@@ -245,6 +245,9 @@ def test_a_key_lacks_workers_only_if_it_could_get_and_use_more(pool, others, sha
     with crowded_key(pool, others, shared) as (cache, service):
         wait_until(lambda: len(cache.entered) == (3 if shared else 1))
         wait_until(lambda: service.gate.lacks_workers("hot") == lacks)
+    if shared:  # Otherwise the waiters in `hold` may run out before the line does.
+        [tally] = service.gate.meter._tallies.values()  # noqa: SLF001
+        assert bool(tally.backlogged) == lacks
 
 
 @pytest.mark.parametrize(("others", "workers"), [((), 5), ((Bystander(),), 3)])
