@@ -350,6 +350,7 @@ class ServerCall(CallCore):
         offered_s, offer_pause_s: see `Moves`.
         hop: the handler's own call whose error it has failed with, or that it was waiting for
             shortly before its deadline.
+        exception: the name of the undeclared class that its handler has raised, if any.
         token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
         end_hooks: see `add_end_hook`; None if none was ever added.
@@ -369,6 +370,7 @@ class ServerCall(CallCore):
     abandoned_s = inf
     offered_s = 0.0
     offer_pause_s = 0.0
+    exception = ""
     token_name = ""
     hop: Hop | None = None
     stream: ServerStream | None = None
@@ -642,6 +644,7 @@ class ServerCall(CallCore):
                 text = f"reply or its metadata cannot be sent: {_described(exc)}"
                 error = RpcError(StatusCode.INTERNAL, text, errno=Errno.BAD_RESPONSE)
             else:
+                self.exception = type(exc).__name__
                 if not is_withheld(exc):
                     log.error("handler failed method=%s", self.entry.label, exc_info=exc)
                 text = (controller.details() if controller else "") or _described(exc)
