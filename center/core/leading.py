@@ -38,6 +38,8 @@ __all__ = ["LeaderState"]
 
 DROPPED_LOG_S = 1.0
 """Invalid reports are logged this often, with their number."""
+LINES_PER_TICK_MAX = 100
+"""Further lines wait for the next tick, so that logging a lost fleet does not delay the pings."""
 LIVE_PATIENCES = 2
 """The map lists a center as live until it was silent for this many times `patience_s`."""
 
@@ -205,13 +207,13 @@ class LeaderState:
             actions += self._store_own()
         if now_s >= self._sweep_s and now_s < self.lease.until_s(now_s):
             self._sweep_s = now_s + self._timing.heartbeat_s
-            changed, dials = self.members.sweep(now_s - self._grace_s(now_s))
+            changed, dials = self.members.sweep(now_s, self._grace_s(now_s))
             self._note_change(changed, now_s)
             actions += dials
         if now_s >= self._plan_due_s():
             actions.append(self._plan(now_s))
-        actions += self.members.log
-        self.members.log.clear()
+        actions += self.members.log[:LINES_PER_TICK_MAX]
+        del self.members.log[:LINES_PER_TICK_MAX]
         return actions
 
     def _grace_s(self, now_s: float) -> float:

@@ -21,6 +21,7 @@ from libevrpc.cluster.clustermap import (
 )
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import is_canonical_ipv4, parse_endpoint
+from libevrpc.observe.oneline import one_line
 from libevrpc.observe.throttle import Throttle
 
 __all__ = [
@@ -60,6 +61,7 @@ LOAD_BAND = 0.1
 """A row is renewed for its load only if that differs this much from the published one."""
 LOADS_PER_MAP = 200
 """Most rows of one map that are renewed for their loads, so that its patch stays small."""
+_REFUSES = "its port refuses connections"
 
 
 def error_in(report: Report) -> str:
@@ -305,9 +307,20 @@ class Members:
             self._remember_end(address, departure.session or known.report.session, now_s)
         elif len(self._members) == 1:
             self._last_departure = departure
+            self._log_loss(known, "suspected", _REFUSES)
             return self._suspect(address, now_s)
+        else:
+            self._log_loss(known, "removed", _REFUSES)
         self._remove(address)
         return True
+
+    def _log_loss(self, member: Member, fate: str, reason: str) -> None:
+        """Log a server that is gone without a goodbye, unless it was logged as a suspect."""
+        if member.suspect_s is None:
+            report = member.report
+            services = one_line(",".join(report.services)) or "none"
+            text = f"server lost and {fate} address={report.address} services={services}: {reason}"
+            self.log.append(Log(LogLevel.WARNING, text))
 
     def _remember_end(self, address: str, session: str, now_s: float) -> None:
         """Ignore late reports of a session that said goodbye."""
@@ -325,13 +338,14 @@ class Members:
         self._changed[address] = None
         return True
 
-    def sweep(self, now_s: float) -> tuple[bool, list[Action]]:
+    def sweep(self, now_s: float, grace_s: float = 0.0) -> tuple[bool, list[Action]]:
         """Remove servers that were silent for too long.
 
         If many fall silent at once, the network is the more likely cause: they stay as suspects for
         a while, and the center tries once to connect to each. Call it only while a quorum of
-        centers answers.
+        centers answers. Servers expire later by `grace_s`.
         """
+        now_s -= grace_s
         timing = self._timing
         near_s, far_s = timing.expire_s - timing.round_s, timing.expire_s + timing.round_s
         ages_s = dict(self._silent_for(near_s, now_s))
@@ -347,12 +361,15 @@ class Members:
         changed, actions = False, list[Action]()
         for address in expired:
             member = self._members[address]
+            reason = f"no report for {ages_s[address] + grace_s:.1f} s"
             if member.suspect_s is None and (mass or all_expired):
+                self._log_loss(member, "suspected", reason)
                 changed = self._suspect(address, now_s)
                 actions.append(Dial(address, member.report.session))
             elif member.suspect_s is None or (
                 not all_expired and now_s - self._lag_s - member.suspect_s >= timing.suspect_s
             ):
+                self._log_loss(member, "removed", reason)
                 self._remove(address)
                 changed = True
         return changed, actions
