@@ -22,7 +22,7 @@ from types import FrameType
 from typing import Protocol
 
 from libevrpc.aliases import also_named
-from libevrpc.observe.failures import escape_traceback
+from libevrpc.observe.failures import escape_traceback, is_no_repeat
 from libevrpc.observe.oneline import counted
 from libevrpc.system import system
 
@@ -132,7 +132,7 @@ class LogQueue(logging.Handler):
     """Queues log records and writes them on a background thread.
 
     It is a thread-safe `logging.Handler` with the usual levels, formatters and filters. `logging`
-    closes it when the process exits.
+    closes it when the process exits. It drops the repeated failures that a server logs as counts.
 
     Args:
         sink: where to write the lines; standard error by default.
@@ -152,6 +152,7 @@ class LogQueue(logging.Handler):
     ) -> None:
         super().__init__()
         self.setFormatter(_EscapingFormatter(FORMAT))
+        self.addFilter(is_no_repeat)
         self._sink: LogSink = StreamSink() if sink is None else sink
         self._lines_max = lines_max
         self._close_s = close_s

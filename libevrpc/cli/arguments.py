@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from libevrpc.errors import UsageError
+from libevrpc.observe.failures import is_no_repeat
 
 EARLY_LOGGERS = ("libevrpc.config.loading", "libevrpc.server.slow_start")
 """Their warnings are printed even without a log: those about a misspelled environment variable, a
@@ -37,7 +38,9 @@ class Parser(argparse.ArgumentParser):
 
 def start_logging(given: argparse.Namespace, form: str = logging.BASIC_FORMAT) -> None:
     """Log to standard error at the level of `--log-level`, for a command that keeps running."""
-    logging.basicConfig(level=given.log_level.upper(), stream=sys.stderr, format=form)
+    handler = logging.StreamHandler(sys.stderr)
+    handler.addFilter(is_no_repeat)
+    logging.basicConfig(level=given.log_level.upper(), handlers=[handler], format=form)
     for name in EARLY_LOGGERS:  # The handler of `main` would print each warning a second time.
         logging.getLogger(name).handlers.clear()
 

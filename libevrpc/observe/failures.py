@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from traceback import TracebackException
+from traceback import TracebackException, format_exception_only
 from typing import Any
 from unicodedata import category
 
-from libevrpc.observe.oneline import visible
+from libevrpc.observe.oneline import one_line, visible
+
+REPEAT_MARK = "libevrpc_repeat"
+"""The attribute of a record whose traceback has just been logged; see `server.calls.repeats`."""
 
 
 def log_failure(
@@ -29,18 +32,28 @@ def get_logger(name: str) -> logging.Logger:
     return log
 
 
+def is_no_repeat(record: logging.LogRecord) -> bool:
+    """Return False for a failure that is reported as a count. A filter for handlers."""
+    return not getattr(record, REPEAT_MARK, False)
+
+
 def escape_traceback(record: logging.LogRecord) -> bool:
     """Escape the control characters in a record's message and traceback. A filter for loggers.
 
     Both may have text from a request, which must neither begin a line nor control a terminal.
     The filter never raises, since `logging` would pass the exception to the code that logs.
+    A repeat gets one line in place of its traceback, and keeps its `exc_info`.
     """
     with contextlib.suppress(Exception):  # the handler reports arguments that cannot be formatted
         if not (message := record.getMessage()).isprintable():
             record.msg, record.args = "".join(map(_shown, message)), ()
     if record.exc_info:
         try:
-            record.exc_text = _formatted(*record.exc_info)
+            if is_no_repeat(record):
+                record.exc_text = _formatted(*record.exc_info)
+            else:
+                text = "".join(format_exception_only(record.exc_info[1]))
+                record.exc_text = one_line(text.removesuffix("\n"))
         except Exception:  # noqa: BLE001 - the attributes of an exception may raise anything
             record.exc_text = visible(f"The traceback of {record.exc_info[0]} cannot be printed")
     return True

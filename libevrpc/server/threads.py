@@ -125,6 +125,7 @@ class ServerThreads:
         for thread in self.pool:
             thread.on_closed = self._dispatch_thread.note_closed
         self.watch.start(self._dispatch_thread.loop, [thread.calls for thread in self.pool])
+        self._policy.repeats.start(self._dispatch_thread.loop)
         if self.tls is not None:
             self.tls.watch(self._dispatch_thread.loop)
         self._dispatch_thread.start()
@@ -202,6 +203,7 @@ class ServerThreads:
             self._end_threads(hurry, after_calls)
         finally:
             process_settings.restore(self)
+            self._policy.repeats.stop()
 
     def _finish_calls(
         self, own_call: ServerCall | None, drain_s: float, hurry: InterruptibleEvent
@@ -282,6 +284,7 @@ class ServerThreads:
         for thread in self.pool:
             thread.abandon()
         self._workers.abandon()
+        self._policy.repeats.reset()
 
     def session_of(self, call: ServerCall) -> Session | None:
         """Return the connection of a call, or None if that has ended. Thread-safe."""

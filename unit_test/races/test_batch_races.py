@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from libevrpc import batched
+from libevrpc.server.calls.repeats import Repeats
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.own_calls import OwnCalls
 
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.untraced
 def new_server():
     """Return the context of the calls of a server."""
     context = Context()
-    OwnCalls(context, StopNotice()).start()
+    OwnCalls(context, StopNotice(), Repeats()).start()
     return context
 
 

@@ -78,6 +78,7 @@ from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.controller import EndHooks, ServerController, controlled_by
 from libevrpc.server.calls.escapes import Escapes, hop_of
 from libevrpc.server.calls.overload import Ticket
+from libevrpc.server.calls.repeats import Repeats
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.withheld import is_withheld
 from libevrpc.server.processes.forks import end_child
@@ -627,6 +628,7 @@ class ServerCall(CallCore):
         if self.owner.abandoned:
             end_child(None if in_reply else exc)
         failure = None if controller is None else controller.failure
+        repeats: Repeats = self.owner.host.policy.repeats
         try:
             if self.stream is not None:
                 self.stream.on_handler_error()
@@ -640,13 +642,13 @@ class ServerCall(CallCore):
             elif failure is not None and controller and controller._code_is_set_:
                 error = failure  # as with grpcio's base classes, which set a code and then raise
             elif in_reply and isinstance(exc, Exception):
-                log.error("reply cannot be sent method=%s", self.entry.label, exc_info=exc)
+                repeats.log_failure(log, "reply cannot be sent", self.entry.label, exc)
                 text = f"reply or its metadata cannot be sent: {_described(exc)}"
                 error = RpcError(StatusCode.INTERNAL, text, errno=Errno.BAD_RESPONSE)
             else:
                 self.exception = type(exc).__name__
                 if not is_withheld(exc):
-                    log.error("handler failed method=%s", self.entry.label, exc_info=exc)
+                    repeats.log_failure(log, "handler failed", self.entry.label, exc)
                 text = (controller.details() if controller else "") or _described(exc)
                 error = RpcError(StatusCode.UNKNOWN, text, errno=Errno.INTERNAL)
             fields = dict(error.details)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
-import logging
 import re
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -18,6 +18,8 @@ from libevrpc.config.server_settings import ServerSettings
 from libevrpc.config.spelling import nearest, similarity
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
 from libevrpc.net.serial_thread import SerialThread
+from libevrpc.observe.failures import get_logger
+from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.engine import ANY_METHOD
 from libevrpc.protocols.events import (
     BOTH_STREAMS,
@@ -33,16 +35,18 @@ from libevrpc.server.calls.chain import ServerChain
 from libevrpc.server.calls.escapes import Escapes
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
 from libevrpc.server.calls.overload import CallEnd, DeadlineLimiter
+from libevrpc.server.calls.repeats import Repeats
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.own_calls import OwnCalls
 from libevrpc.server.services.methods import MethodEntry
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _SHARED_NAME = (
     "%s: the rule that matches %s has the full name of another service, so it can only restrict"
     " this method; give the method a rule under its own full name"
 )
+_REFUSED = "call refused by allow"
 _CALLBACKS_WAITING_MAX = 65_536
 """Beyond these, the thread that ends a call runs its callbacks itself, which slows the server."""
 _KINDS: Mapping[Streams, str] = {
@@ -59,6 +63,7 @@ class CallPolicy:
     Attributes:
         context: the context variables at the server's start; each call runs in a copy.
         stop_notice: set once a stop has closed the ports, and new calls are refused.
+        repeats: counts the failures and refusals that the log has shown already.
         own_calls: adds the handlers' own calls of batched methods to their batches.
         dependencies: by service. None is forgotten, like the counts of errors.
         lock: guards the limiters.
@@ -74,7 +79,8 @@ class CallPolicy:
         self.chain = ServerChain(interceptors, settings.edition)
         self.context = contextvars.Context()
         self.stop_notice = StopNotice()
-        self.own_calls = OwnCalls(self.context, self.stop_notice)
+        self.repeats = Repeats()
+        self.own_calls = OwnCalls(self.context, self.stop_notice, self.repeats)
         self.dependencies: dict[str, Dependencies] = {}
         self.escapes = Escapes(settings.edition)
         self.lock = threading.Lock()
@@ -218,12 +224,20 @@ class CallPolicy:
             called = request
         if callers is not None and callers.isdisjoint(names):
             caller = next(iter(names), "a caller without an identity")
-            text = f"{caller} may not call {called.service}.{called.method}"
-            return RpcError(StatusCode.PERMISSION_DENIED, text)
+            method = f"{called.service}.{called.method}"
+            self._log_refusal(names, entry, method)
+            return RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {method}")
         offered = request.streams or UNARY
         if offered != entry.streams:
             return _mismatch_error(request, entry)
         return None if self.gate is None else self.gate(entry, close)
+
+    def _log_refusal(self, names: tuple[str, ...], entry: MethodEntry, method: str) -> None:
+        identity = one_line(",".join(names)) or "none"
+        # The kind has the entry's label, since a caller of ANY_METHOD can make up any number.
+        if not self.repeats.count(log, _REFUSED, f"identity={identity} method={entry.label}"):
+            with contextlib.suppress(Exception):  # logging runs the program's filters
+                log.warning("%s identity=%s method=%s", _REFUSED, identity, one_line(method))
 
     def patience_s(self, request: Request) -> float:
         """Return the time-out that a request will get, or infinity if overload never refuses it."""

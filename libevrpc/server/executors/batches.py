@@ -34,6 +34,7 @@ from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.observe.throttle import Throttle
 from libevrpc.server.calls.call import ServerCall, running_call
 from libevrpc.server.calls.overload import CallQueue, Ticket
+from libevrpc.server.calls.repeats import Repeats
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.withheld import withheld
 from libevrpc.server.executors.turns import Turns, turns_of
@@ -75,6 +76,7 @@ class Item:
         call: None for a handler's own call.
         label: of the method.
         declared: the classes of exceptions that arrive whole, even if other items share them.
+        repeats: the server's, which logs an exception that the item shares.
         resume: gets its result or exception.
         end_wait: see `Turns.begin_wait`.
         traceback: of its exception, before any call has raised that.
@@ -89,6 +91,7 @@ class Item:
     arrived_s: float
     label: str
     declared: tuple[type, ...]
+    repeats: Repeats
     resume: Callable[[Any], object] = bool
     end_wait: Callable[[], object] = bool
     traceback: TracebackType | None = None
@@ -116,7 +119,7 @@ class Item:
             return result
         whole = (RpcError, *self.declared)
         if self.shares_error and not isinstance(result, whole):
-            log_failure(log, "handler failed method=%s", self.label, error=result)
+            self.repeats.log_failure(log, "handler failed", self.label, result)
             raise withheld(result, whole) from None
         raise result.with_traceback(self.traceback)
 
@@ -153,11 +156,12 @@ class Batcher:
     `OwnCalls` sets the following attributes before the first item.
 
     Attributes:
-        context, stop_notice, unfinished: the server's.
+        context, repeats, stop_notice, unfinished: the server's.
         label, declared: see `Item`; those of its entry, if the method is served.
     """
 
     context: Context
+    repeats: Repeats
     stop_notice: StopNotice
     unfinished: Callable[[], Iterable[ServerCall]]
 
@@ -181,7 +185,7 @@ class Batcher:
                 raise
             key = object()  # `key` may need a client's metadata. This item shares no batch.
         arrived_s = monotonic_s() if call is None else call.arrived_s
-        return Item(value, key, call, arrived_s, self.label, self.declared)
+        return Item(value, key, call, arrived_s, self.label, self.declared, self.repeats)
 
     def _new_context(self, declared: tuple[type, ...]) -> Context:
         """Return a context for code that runs in this method's turn."""

@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 from libevrpc.call.batched import OWN_CALLS, Batching
 from libevrpc.net.eventloop import running_asyncio_loop
 from libevrpc.server.calls.call import ServerCall, running_call
+from libevrpc.server.calls.repeats import Repeats
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.batches import WITHIN, Batcher, Item, TaskBatcher, WorkerBatcher
 from libevrpc.server.executors.turns import Turns, turns_of
@@ -29,11 +30,12 @@ class OwnCalls:
         unfinished: returns the calls that the server has admitted and not finished.
     """
 
-    def __init__(self, context: Context, stop_notice: StopNotice) -> None:
+    def __init__(self, context: Context, stop_notice: StopNotice, repeats: Repeats) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.unfinished: Callable[[], Iterable[ServerCall]] = tuple
         self._context = context
         self._stop_notice = stop_notice
+        self._repeats = repeats
         # By `Turns`, and by loop unless it is the server's. If two threads each make a batcher for
         # a key, these take turns, so no lock is needed.
         self._batchers: WeakValueDictionary[tuple[Turns, object], Any] = WeakValueDictionary()
@@ -97,6 +99,7 @@ class OwnCalls:
 
     def _keep(self, batcher: Batcher, loop: object) -> Any:
         batcher.context = self._context
+        batcher.repeats = self._repeats
         batcher.stop_notice = self._stop_notice
         batcher.unfinished = self.unfinished
         self._batchers[batcher.turns, loop] = batcher
