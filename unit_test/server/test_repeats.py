@@ -145,13 +145,13 @@ def test_refusals_are_logged_with_the_identity(world, caplog, tmp_path):
 
 
 @virtual
-@pytest.mark.parametrize("settings", [{}, {"allow": "*=gateway"}])
-def test_a_failing_log_does_not_change_the_answer(monkeypatch, settings):
+@pytest.mark.parametrize("allow", ["*=*", "*=gateway"])
+def test_a_failing_log_prevents_neither_answers_nor_the_stop(monkeypatch, allow):
     monkeypatch.setattr(logging.Logger, "handle", mock.Mock(side_effect=OSError))
     monkeypatch.setattr(logging.Logger, "isEnabledFor", lambda _, level: level >= logging.WARNING)
-    with serving(**settings) as (_, client):
+    with serving(allow=allow) as (_, client):
         for _ in range(5):
-            with pytest.raises(RpcError, match=r"sold|may not call"):
+            with pytest.raises(RpcError, match=r"ValueError|may not call"):
                 client.call("Shop.buy")
 
 

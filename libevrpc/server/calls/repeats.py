@@ -47,21 +47,20 @@ class Repeats:
         self._report()
 
     def log_failure(self, log: logging.Logger, what: str, label: str, error: BaseException) -> None:
-        """Log the exception of a method, and never raise.
+        """Log the exception of a method. The program's filters and handlers may raise anything.
 
         A repeat is logged too, so that the program's handlers get every failure. Its record has a
         mark, for which its traceback is not formatted and libevrpc's own outputs drop it.
         """
-        with contextlib.suppress(BaseException):  # logging runs the program's filters and handlers
-            details = f"method={label} exception={type(error).__qualname__}"
-            for frame, line in list(walk_tb(error.__traceback__))[-1:]:
-                details += f" at={frame.f_code.co_filename}:{line}"
-            mark = {REPEAT_MARK: True} if self.count(log, what, details) else None
-            # Python writes to this handler if there is no other. A program may have set its own.
-            if mark and logging.lastResort and type(logging.lastResort).__module__ == "logging":
-                logging.lastResort.addFilter(is_no_repeat)  # A handler keeps each filter only once.
-            text = f"{what} method=%s"
-            log.error(text, label, exc_info=error, extra=mark, stacklevel=2)
+        details = f"method={label} exception={type(error).__qualname__}"
+        for frame, line in list(walk_tb(error.__traceback__))[-1:]:
+            details += f" at={frame.f_code.co_filename}:{line}"
+        mark = {REPEAT_MARK: True} if self.count(log, what, details) else None
+        # Python writes to this handler if there is no other. A program may have set its own.
+        if mark and logging.lastResort and type(logging.lastResort).__module__ == "logging":
+            logging.lastResort.addFilter(is_no_repeat)  # A handler keeps each filter only once.
+        text = f"{what} method=%s"
+        log.error(text, label, exc_info=error, extra=mark, stacklevel=2)
 
     def count(self, log: logging.Logger, what: str, details: str) -> bool:
         """Count an event; return True if it is a repeat, whose number `log` will get."""

@@ -10,6 +10,7 @@ that handler runs batches while it waits, because no other worker may be free.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import sys
@@ -119,7 +120,8 @@ class Item:
             return result
         whole = (RpcError, *self.declared)
         if self.shares_error and not isinstance(result, whole):
-            self.repeats.log_failure(log, "handler failed", self.label, result)
+            with contextlib.suppress(BaseException):  # logging runs the program's filters
+                self.repeats.log_failure(log, "handler failed", self.label, result)
             raise withheld(result, whole) from None
         raise result.with_traceback(self.traceback)
 
