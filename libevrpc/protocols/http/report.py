@@ -102,10 +102,15 @@ class Report:
     subject: tuple[str, str] | None = None
 
 
+def filter_of(request: HttpRequest) -> str:
+    """Return the lower-case text that a row must have to be shown."""
+    return dict(parse_qsl(request.head.query)).get("filter", "").strip().lower()
+
+
 def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpReply:
     """Return the report as the request accepts it, with only the rows that have its `filter`."""
     query, accepted = dict(parse_qsl(request.head.query)), request.head.headers.get("accept", "")
-    wanted = query.get("filter", "").strip().lower()
+    wanted = filter_of(request)
     tables = [
         (
             table,

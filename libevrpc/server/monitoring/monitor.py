@@ -13,13 +13,13 @@ from libevrpc.errors import RpcError
 from libevrpc.observe.metrics import Histogram, Metric, exposition, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Pages
-from libevrpc.protocols.http.report import Lines, Report, Table, render
-from libevrpc.server.calls.history import PastCall
+from libevrpc.protocols.http.report import Lines, Report, Table, filter_of, render
+from libevrpc.server.calls.history import KEPT, PastCall
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.calls.overload import DeadlineLimiter
 from libevrpc.server.membership.registration import Standing
 from libevrpc.server.monitoring.figures import Figures, MethodFigures, ProcessRow
-from libevrpc.server.monitoring.running import RunningCall
+from libevrpc.server.monitoring.running import ASYNCIO_LOOP, LEFT_OUT, LISTED_MAX, RunningCall
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.monitoring.totals import bucket_bound_s
 from libevrpc.server.monitoring.watch import StuckWatch
@@ -30,6 +30,15 @@ _RUNNING = (
     " begins with the line that runs or waits now."
 )
 _FAILED = "The origin is the nested call in which the failure began. The log has the tracebacks."
+_HIDDEN = (
+    " Like the texts of errors, stacks are shown only to the identities in the setting admins."
+    " The log has the stuck ones."
+)
+_CUT = (
+    " Calls that run: {running}. Left out: {running_left_out}, since a process lists at most"
+    f" {LISTED_MAX}. Filter by method, peer or caller to find the others."
+)
+_LATEST = f"These are only the latest calls of this process, at most {KEPT} for each of its loops."
 
 
 class Whole(NamedTuple):
@@ -37,7 +46,7 @@ class Whole(NamedTuple):
 
     address: str
     gather: Callable[[bool], Figures]
-    gather_running: Callable[[], list[RunningCall] | None]
+    gather_running: Callable[[str], list[RunningCall] | None]
 
 
 class Monitor:
@@ -45,7 +54,7 @@ class Monitor:
 
     Args:
         address: names this process in the titles.
-        shows_error_texts: /rpcz has stacks and the texts of errors, and not only their codes.
+        shows_error_texts: /rpcz shows stacks and the texts of errors to all, and not only admins.
     """
 
     def __init__(
@@ -93,7 +102,7 @@ class Monitor:
         """Return the page that the request names; with `whole`, that of all processes."""
         path = request.head.path
         if path in ("/connections", "/rpcz"):
-            report = self._connections() if path == "/connections" else self._calls(whole)
+            report = self._connections() if path == "/connections" else self._calls(request, whole)
             return render(request, report, pages._menu_)
         try:
             figures = whole.gather(path == "/metrics") if whole else self.figures()
@@ -167,46 +176,59 @@ class Monitor:
             f"Connections of {self._address}", facts, [Table("connections", columns, rows)]
         )
 
-    def _running_calls(self, whole: Whole | None) -> Table:
+    def _running_calls(
+        self, whole: Whole | None, wanted: str, shows_stacks: bool
+    ) -> tuple[Table, dict[str, int]]:
+        """Return the table, and the facts that say how complete it is."""
         note = _RUNNING
-        rows = whole.gather_running() if whole else None
+        rows = whole.gather_running(wanted) if whole else None
         if rows is None:
-            rows = self._watch.list_running()
+            rows = self._watch.list_running(wanted)
             note += " The other processes are missing: ask each at its own port." * bool(whole)
         else:
             rows.sort(key=lambda row: row.state != "STUCK")
             note += " This table has all processes that answer."
-        if not self._shows_error_texts:
-            note += " Like the texts of errors, stacks are hidden here. The log has the stuck ones."
-        shown = [(*row[:-1], Lines(row.stack if self._shows_error_texts else ())) for row in rows]
-        return Table("running_calls", " ".join(RunningCall._fields), shown, note, alarms=["STUCK"])
+        left_out = sum(int(row.method) for row in rows if row.state == LEFT_OUT)
+        rows = [row for row in rows if row.state != LEFT_OUT]
+        listed = sum(row.method != ASYNCIO_LOOP for row in rows)
+        facts = {"running": listed + left_out, "running_left_out": left_out}
+        note += _CUT.format(**facts) if left_out else ""
+        note += "" if shows_stacks else _HIDDEN
+        shown = [(*row[:-1], Lines(row.stack if shows_stacks else ())) for row in rows]
+        columns = " ".join(RunningCall._fields)
+        return Table("running_calls", columns, shown, note, alarms=["STUCK"]), facts
 
-    def _calls(self, whole: Whole | None) -> Report:
+    def _calls(self, request: HttpRequest, whole: Whole | None) -> Report:
+        shows_texts = self._shows_error_texts or request.is_admin
+
         def row(call: PastCall) -> tuple[Any, ...]:
             stages_ms = (each * 1000.0 for each in call.stages_s)
-            outcome = call.code, call.text if self._shows_error_texts else ""
+            outcome = call.code, call.text if shows_texts else ""
             return (
                 round(monotonic_s() - call.ended_s),
                 call.method,
                 call.peer,
                 *stages_ms,
                 *outcome,
-                call.origin if self._settings.error_origins else "",
+                call.origin if self._settings.error_origins or request.is_admin else "",
             )
 
         failed = [call for each in self._pool for call in each.calls.history.failed.copy()]
         slow = [call for each in self._pool for call in each.calls.history.slow.copy()]
         columns = "age_s method peer queue_ms handler_ms reply_ms"
-        note = f"Longer than {self._settings.slow_call_s * 1000:g} ms (slow_call_s)."
+        note = f"Longer than {self._settings.slow_call_s * 1000:g} ms (slow_call_s). {_LATEST}"
         failed_rows = [*map(row, sorted(failed)[::-1])]
+        running, counted = self._running_calls(whole, filter_of(request), shows_texts)
         tables = (
-            self._running_calls(whole),
-            Table("failed_calls", f"{columns} code text origin", failed_rows, _FAILED),
+            running,
+            Table(
+                "failed_calls", f"{columns} code text origin", failed_rows, f"{_FAILED} {_LATEST}"
+            ),
             Table("slow_calls", columns, [row(each)[:-3] for each in sorted(slow)[::-1]], note),
         )
         names = "failed", "refused", "expired", "cancelled"
         facts = {name: getattr(self._counts, name) for name in names}
-        return Report(f"Recent calls of {self._address}", facts, tables)
+        return Report(f"Recent calls of {self._address}", facts | counted, tables)
 
     def _metrics(self, figures: Figures) -> Iterator[Metric]:
         counts, methods, by = figures.counts, figures.methods.items(), ("service", "method")

@@ -28,7 +28,7 @@ class ChildPlace(NamedTuple):
     address: str
     ports: list[int | str]
     gather: Callable[[bool], Figures]
-    gather_running: Callable[[], list[RunningCall] | None]
+    gather_running: Callable[[str], list[RunningCall] | None]
 
 
 class OwnPages:

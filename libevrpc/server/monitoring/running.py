@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 LISTED_MAX = 100
 """The running calls of one process that /rpcz lists."""
 ASYNCIO_LOOP = "(asyncio loop)"
+LEFT_OUT = "left out"
+"""The state of a last row, whose `method` is the number of calls beyond `LISTED_MAX`. It is a row
+so that a parent process of an earlier release passes it on."""
 
 
 class RunningCall(NamedTuple):
@@ -72,11 +75,17 @@ def list_running(
     runner: CoroutineRunner | None,
     now_s: float,
     pid: int,
+    wanted: str = "",
 ) -> list[RunningCall]:
-    """Return the rows of the stuck calls, then of the other oldest ones, and of streams last."""
+    """Return the rows of the stuck calls, then of the other oldest ones, and of streams last.
 
-    def rank(call: ServerCall) -> tuple[bool, bool, float]:
-        return call not in stuck, any(call.entry.streams), call.arrived_s
+    Calls whose method, peer or caller has the lower-case text `wanted` come before all others.
+    Those stay, because the page's filter may also match their other columns.
+    """
+
+    def rank(call: ServerCall) -> tuple[bool, bool, bool, float]:
+        is_other = bool(wanted) and wanted not in " ".join(_labels_of(call)).lower()
+        return is_other, call not in stuck, any(call.entry.streams), call.arrived_s
 
     listed = nsmallest(LISTED_MAX, calls, key=rank)
     stacks = stacks_of(listed, runner)
@@ -86,16 +95,21 @@ def list_running(
         row = RunningCall(
             "STUCK" if call in stuck else _state_of(call),
             round(now_s - call.arrived_s, 1),
-            f"{call.entry.service}/{call.entry.method}",
-            call.owner.peer,
-            " ".join(call.owner.identities(call)),
+            *_labels_of(call),
             "" if hop is None else f"{hop.label} at {hop.address or 'no server yet'}",
             pid,
             stacks[call],
         )
         if not call.returned_s:  # or its thread may be in another call by now
             rows.append(row)
+    if left_out := len(calls) - len(listed):
+        rows.append(RunningCall(LEFT_OUT, 0.0, str(left_out), "", "", "", pid, ()))
     return rows
+
+
+def _labels_of(call: ServerCall) -> tuple[str, str, str]:
+    method = f"{call.entry.service}/{call.entry.method}"
+    return method, call.owner.peer, " ".join(call.owner.identities(call))
 
 
 def _state_of(call: ServerCall) -> str:

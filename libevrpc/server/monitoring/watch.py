@@ -138,13 +138,13 @@ class StuckWatch:
             self.begin()
         return self.stuck
 
-    def list_running(self) -> list[running.RunningCall]:
+    def list_running(self, wanted: str = "") -> list[running.RunningCall]:
         """Return the rows of /rpcz, that of a blocked loop first."""
         now_s = monotonic_s()
         runner = self._runner()
         calls = running.running_calls(self._hosts)
         pid = os.getpid()
-        rows = running.list_running(calls, self._calls, runner, now_s, pid)
+        rows = running.list_running(calls, self._calls, runner, now_s, pid, wanted)
         if runner is not None and (blocked_s := round(self.look().blocked_s, 1)):
             name = running.ASYNCIO_LOOP
             stack = _stack_of_loop(runner)

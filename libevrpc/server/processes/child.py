@@ -82,7 +82,7 @@ class ChildServer:
     wait: Callable[[float], bool]
     figures: Callable[[], Figures]
     families: Callable[[], Sequence[Family]]
-    list_running: Callable[[], list[RunningCall]]
+    list_running: Callable[[str], list[RunningCall]]
     memory_bytes_max: int
     exit_s: float
     is_saving: Callable[[], bool]
@@ -111,6 +111,7 @@ class Parent:
     Attributes:
         unfinished, stuck: of all processes; they arrive before their other figures.
         is_current: it is no parent of 0.3.0, which ignores the messages that it does not know.
+        takes_filter: it is no parent of 0.4.0 either, which ignores a question with a filter.
     """
 
     def __init__(self, sock: socket.socket, stop_child: Callable[[], object] = bool) -> None:
@@ -122,6 +123,7 @@ class Parent:
         self.unfinished = 0
         self.stuck = 0
         self.is_current = False
+        self.takes_filter = False
 
     def send(self, *message: object) -> None:
         """Send a message."""
@@ -143,11 +145,12 @@ class Parent:
         values = msgpack.unpackb(answer, use_list=False)
         return Figures.unpacked(values, self.unfinished, self.stuck)
 
-    def gather_running(self) -> list[RunningCall] | None:
+    def gather_running(self, wanted: str = "") -> list[RunningCall] | None:
         """Return the running calls of all processes; None if the parent does not send them."""
         with contextlib.suppress(RpcError):
             if self.is_current:
-                answer = self._ask(_GATHER_S, "gather_running")
+                filters = [wanted] if wanted and self.takes_filter else []
+                answer = self._ask(_GATHER_S, "gather_running", *filters)
                 return [RunningCall(*each) for each in msgpack.unpackb(answer, use_list=False)]
         return None
 
@@ -281,6 +284,7 @@ class _Child:
         match message:
             case "state", state:
                 self._parent.is_current = "gathers_running" in state
+                self._parent.takes_filter = "filters_running" in state
                 self._server.apply(state)
                 return self._started or self._stopping or self._start()
             case "report", asked, with_families:
@@ -293,8 +297,8 @@ class _Child:
                 self._parent.unfinished = count
             case "stuck", count:
                 self._parent.stuck = count
-            case "list_running", asked:
-                self._parent.send("running", asked, self._server.list_running())
+            case "list_running", asked, *filters:
+                self._parent.send("running", asked, self._server.list_running("".join(filters)))
             case "stop", drain_s:
                 self._stops.append(drain_s)
             case ["abort"]:

@@ -4,11 +4,12 @@ Parent and child exchange msgpack arrays over a socket pair. The end of that str
 the other process.
 
     to the child:   state STATE (first, and at each change) | report NUMBER WITH_FAMILIES
-                    | stop DRAIN_S | abort | answer NUMBER CODE BYTES_OR_TEXT | list_running NUMBER
+                    | stop DRAIN_S | abort | answer NUMBER CODE BYTES_OR_TEXT
+                    | list_running NUMBER [FILTER]
     to the parent:  hooks RUNNING | ready ADDRESS | error TEXT | figures NUMBER FIELDS
                     | families NUMBER LIST | exiting
                     | stopping DRAIN_S | steer NUMBER REQUEST WHO | gather NUMBER WITH_FAMILIES
-                    | gather_running NUMBER | running NUMBER LIST | too_large TEXT
+                    | gather_running NUMBER [FILTER] | running NUMBER LIST | too_large TEXT
     before figures: unfinished COUNT | stuck COUNT
 """
 
@@ -256,7 +257,8 @@ class ProcessGroup:
         From then on no child awaits its registry. Otherwise, children that are replaced during an
         outage of the registry would make the server unready.
         """
-        return self._state | {"was_ready": self._was_ready, "gathers_running": True}
+        abilities = {"gathers_running": True, "filters_running": True}
+        return self._state | {"was_ready": self._was_ready} | abilities
 
     def figures(self, with_families: bool = False) -> Figures:
         """Return the sum over all children so far; a silent one counts with its last report.
@@ -376,8 +378,8 @@ class ProcessGroup:
                     child.stuck = count
                 case "running", number, rows:
                     child.running = number, rows
-                case "gather_running", number:
-                    self._pages.run(partial(self._gather_running, child, number))
+                case "gather_running", number, *filters:
+                    self._pages.run(partial(self._gather_running, child, number, *filters))
                 case "too_large", text if not child.is_leaving:
                     log.warning(
                         "process %d pid=%d will be replaced: %s", child.number, child.pid, text
@@ -415,14 +417,14 @@ class ProcessGroup:
         child.send("stuck", figures.stuck)
         child.answer(number, figures.packed())
 
-    def _gather_running(self, child: _Child, number: int) -> None:
+    def _gather_running(self, child: _Child, number: int, *filters: str) -> None:
         """Send a child the running calls of all that answer in time. On a thread that may block."""
         with self._changed:
             self._listings += 1
             listing = self._listings
             asked = [each for _, each in sorted(self._children.items()) if each.is_responsive]
             for each in asked:
-                each.send("list_running", listing)
+                each.send("list_running", listing, *filters)
             self._changed.wait_for(lambda: all(e.running[0] == listing for e in asked), REPORT_S)
             rows = [row for each in asked if each.running[0] == listing for row in each.running[1]]
         child.answer(number, rows)

@@ -1,0 +1,135 @@
+"""What /rpcz shows to an admin, and what it says about the calls that it leaves out."""
+
+import asyncio
+import json
+import socket
+import sys
+import threading
+from contextlib import ExitStack, closing
+
+import msgpack
+import pytest
+from launch.process import Process
+
+from libevrpc import RpcClient, RpcError
+from libevrpc.cli.main import main
+from libevrpc.server.calls.history import KEPT
+from libevrpc.server.monitoring import page_maker
+from libevrpc.server.monitoring.running import LISTED_MAX
+from libevrpc.server.processes.child import Parent
+from unit_test.support.pages import get, report
+from unit_test.support.rpc import WAIT_S, wait_until
+
+pytestmark = pytest.mark.live
+NAMES = "ops", "shop"
+
+
+class Jobs:
+    async def wait(self):
+        await asyncio.Event().wait()
+
+    async def rare(self):
+        await asyncio.Event().wait()
+
+
+@pytest.fixture(autouse=True)
+def _fresh_pages(monkeypatch):
+    monkeypatch.setattr(page_maker, "AGE_MAX_S", 0.0)
+
+
+@pytest.fixture
+def tokens(tmp_path, capsys):
+    for name in NAMES:
+        words = "keygen", "token", tmp_path / "tokens", "--name", name, "--bare", tmp_path / name
+        assert main(list(map(str, words))) == 0
+    return {name: (tmp_path / name).read_text().strip() for name in NAMES}
+
+
+def read(address, token, path="/rpcz"):
+    headers = {"Authorization": f"Bearer {token}", "Accept": "application/json"}
+    return json.loads(get(address, path, **headers)[1])
+
+
+def test_only_an_admin_sees_stacks_texts_and_origins(rpc_serve, tokens, tmp_path):
+    class Vault:
+        def find(self):
+            raise ValueError("a secret")
+
+    class Front(Jobs):
+        def relay(self):
+            inner.client.call("Vault.find")
+
+    inner = rpc_serve(Vault())
+    served = rpc_serve(Front(), token_file=tmp_path / "tokens", admins="ops", error_origins=False)
+    served.client.future("Front.wait")
+    with pytest.raises(RpcError):
+        served.client.call("Front.relay")
+    wait_until(lambda: read(served.address, tokens["ops"])["running_calls"])
+
+    def seen_by(name):
+        page = read(served.address, tokens[name])
+        [failed] = page["failed_calls"]
+        return bool(page["running_calls"][0]["stack"]), bool(failed["text"]), failed["origin"]
+
+    assert seen_by("ops") == (True, True, "Vault.find")
+    assert seen_by("shop") == (False, False, "")
+    for name, token in tokens.items():
+        text = get(served.address, "/rpcz", Authorization=f"Bearer {token}")[1]
+        assert ("setting admins" in text) == (name == "shop")
+
+
+def test_the_page_counts_what_it_leaves_out_and_filters_first(rpc_serve):
+    served = rpc_serve(Jobs())
+    assert "Left out" not in get(served.address, "/rpcz")[1]
+    for method in ["wait"] * (LISTED_MAX + 20) + ["rare"]:
+        served.client.future(f"Jobs.{method}", timeout_s=60)
+    wait_until(lambda: report(served.address, "/rpcz")["running"] == LISTED_MAX + 21)
+    page = report(served.address, "/rpcz")
+    assert page["running_left_out"] == 21
+    assert [each["method"] for each in page["running_calls"]] == ["Jobs/wait"] * LISTED_MAX
+    text = get(served.address, "/rpcz")[1]
+    assert f"Calls that run: {LISTED_MAX + 21}. Left out: 21" in text
+    assert text.count(f"only the latest calls of this process, at most {KEPT}") == 2
+    assert len(report(served.address, "/rpcz?filter=+jobs/RARE")["running_calls"]) == 1
+    assert len(report(served.address, "/rpcz?filter=running")["running_calls"]) == LISTED_MAX
+
+
+@pytest.mark.slow
+def test_several_processes(tokens, tmp_path):
+    settings = {"PROCESSES": "2", "TOKEN_FILE": str(tmp_path / "tokens"), "DRAIN_S": "0"}
+    settings |= {"ALLOW": "*=*", "ADMINS": "ops"}
+    words = [sys.executable, "-m", "libevrpc", "serve", f"{__name__}:Jobs"]
+    variables = {f"LIBEVRPC_SERVER_{name}": each for name, each in settings.items()}
+    server = Process([*words, "--listen", "127.0.0.1:0"], tmp_path / "log", variables)
+    server.start()
+    with ExitStack() as stack:
+        stack.callback(server.end)
+        address, ops = server.first_line().split()[-1], tokens["ops"]
+        for child in read(address, ops, "/status")["processes"]:
+            client = stack.enter_context(RpcClient(child["address"], token_file=tmp_path / "shop"))
+            for method in ["wait"] * (LISTED_MAX + 4) + ["rare"]:
+                client.future(f"Jobs.{method}", timeout_s=60)
+        wait_until(lambda: read(address, ops)["running"] == 2 * (LISTED_MAX + 5))
+        page = read(address, ops)
+        assert (len(page["running_calls"]), page["running_left_out"]) == (2 * LISTED_MAX, 10)
+        for name, token in tokens.items():
+            rows = read(address, token, "/rpcz?filter=rare")["running_calls"]
+            assert len({each["pid"] for each in rows}) == 2
+            assert [bool(each["stack"]) for each in rows] == [name == "ops"] * 2
+
+
+@pytest.mark.parametrize(
+    ("takes_filter", "wanted", "sent"), [(True, "a", ["a"]), (True, "", []), (False, "a", [])]
+)
+def test_a_parent_gets_only_a_filter_that_it_understands(takes_filter, wanted, sent):
+    ours, theirs = socket.socketpair()
+    with closing(ours), closing(theirs):
+        parent = Parent(ours)
+        parent.is_current, parent.takes_filter = True, takes_filter
+        asking = threading.Thread(target=parent.gather_running, args=[wanted])
+        asking.start()
+        theirs.settimeout(WAIT_S)
+        question = msgpack.unpackb(theirs.recv(100))
+        parent.answers[0].put((0, msgpack.packb([])))
+        asking.join()
+    assert question == ["gather_running", 0, *sent]
