@@ -65,6 +65,7 @@ from center.monitoring.overview import TROUBLE, Overview
 from center.peers.bus import Bus, public_key
 from center.peers.keys import open_key_ring
 from center.precedence import Precedence
+from center.serving.access import asks_for_certificates
 from center.serving.dials import Dials
 from center.serving.long_polls import LongPolls
 from center.serving.served_snapshot import ServedSnapshot
@@ -403,6 +404,12 @@ class Runner:
             server.pages._monitors_ |= dict.fromkeys(paths, MonitorPage(self._page))
             server.pages._menu_.insert(0, "cluster")
             server.pages._metrics_.append(lambda: self._view().metrics())
+            if has_http and asks_for_certificates(settings):
+                from center.monitoring.relay import Relay, relayed_link  # It loads OpenSSL.
+
+                relay = Relay(settings, self.snapshot)
+                server.pages._monitors_["/server"] = MonitorPage(relay.page, relays=True)
+                self._overview.link = relayed_link
         return server
 
     def _view(self) -> ClusterView:

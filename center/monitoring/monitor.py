@@ -214,6 +214,7 @@ class ClusterView:
         links = {each.page.removeprefix("//"): each.page for each in trouble}
         links |= {e.server: e.page for e in trouble if e.page.startswith(f"//{e.server}/")}
         links |= {e.service: service_url(e.service) for e in trouble if e.service in self._services}
+        links = {text: self._overview.link(url) for text, url in links.items()}
         alarms = {each.service for each in trouble}
         return Table("trouble", "service server kind text page", rows, note, links, alarms=alarms)
 
@@ -250,7 +251,7 @@ class ClusterView:
         )
 
     def _server_row(self, entry: ServerEntry) -> tuple[Any, ...]:
-        services, docs = tuple(services_of(entry)), _page_of(entry, "docs")
+        services, docs = tuple(services_of(entry)), self._overview.link(_page_of(entry, "docs"))
         return (
             entry.address,
             state_of(entry),
@@ -279,7 +280,8 @@ class ClusterView:
         return Table("departed", "age_s address state service", rows, _DEPARTED)
 
     def _links(self, servers: Iterable[ServerEntry]) -> dict[str, str]:
-        return {each.address: url for each in servers if (url := _page_of(each, "status"))}
+        link = self._overview.link
+        return {each.address: url for each in servers if (url := link(_page_of(each, "status")))}
 
     def _centers(self) -> Table:
         status, rows = self._status, []
@@ -350,7 +352,7 @@ class ClusterView:
             self._departed(name),
             *self._key_tables(name, servers),
         )
-        return Report(f"Service {name}", facts, tables, ("name", name))
+        return Report(f"Service {name}", facts, tables, {"name": name})
 
     def _key_tables(self, name: str, servers: Iterable[ServerEntry]) -> list[Table]:
         served, overview = self._map or MapState(), self._overview

@@ -140,6 +140,9 @@ class Overview:
         figures: of the servers.
         others, credentials, tls_optional: see `Exchange`.
         planner: returns that of this center while it leads.
+
+    Attributes:
+        link: returns the link to show for a direct one; see `relayed_link`.
     """
 
     def __init__(
@@ -154,6 +157,7 @@ class Overview:
         self.figures = figures
         self.departures = Departures()
         self.charts = Charts()
+        self.link: Callable[[str], str] = str
         self._snapshot = snapshot
         self._exchange = Exchange(others, credentials, tls_optional)
         self._planner = planner
@@ -232,6 +236,7 @@ class Overview:
 
         def reply() -> None:
             rows = self.survey(self._snapshot().map).trouble()
+            rows = [each._replace(page=self.link(each.page)) for each in rows]
             views = [center_pb2.TroubleView(**each._asdict()) for each in rows]
             deferred.reply(center_pb2.TroubleResponse(rows=views))
 

@@ -22,6 +22,8 @@ WEIGHT_MAX = 1_000_000.0
 LIMIT_MAX = 1_000_000
 """Largest limit of one endpoint."""
 UNIX_PREFIX = "unix://"
+SERVER_NAME = "server.libevrpc.internal"
+"""The name in the certificate of every server from `libevrpc keygen`."""
 TRANSPORTS = ("tcp", "http", "unix")
 """Prefixes of TinyRPC's addresses, before an @."""
 

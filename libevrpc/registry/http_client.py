@@ -14,14 +14,13 @@ import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Literal, cast
+from typing import Any, Literal, Protocol, cast
 
 from libevrpc.clock import monotonic_s
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, dial
 from libevrpc.protocols.http.messages import HttpAnswer, HttpLimits
 from libevrpc.registry.session import RegistryError
-from libevrpc.registry.tls import RegistryTls
 
 RECEIVE_BYTES = 256 << 10
 SHOWN_CHARS = 120
@@ -60,6 +59,13 @@ class Request:
     path: str
     headers: Mapping[str, str]
     body: bytes = b""
+
+
+class Tls(Protocol):
+    """Secures connections, as `RegistryTls` does."""
+
+    def wrap(self, sock: socket.socket, host: str) -> ssl.SSLSocket:
+        """Take over a socket that is connected to `host`, without a handshake."""
 
 
 class Interrupter:
@@ -113,7 +119,7 @@ class HttpClient:
         endpoint: Endpoint,
         limits: HttpLimits,
         connect_s: float,
-        tls: RegistryTls | None = None,
+        tls: Tls | None = None,
     ) -> None:
         self.endpoint = endpoint
         self.may_have_arrived = False
@@ -274,7 +280,7 @@ class DeadlineSocket:
 
 def connect(
     endpoint: Endpoint,
-    tls: RegistryTls | None,
+    tls: Tls | None,
     connect_s: float,
     by_s: float,
     interrupter: Interrupter,

@@ -13,7 +13,7 @@ import pytest
 
 import libevrpc
 from libevrpc import RpcClient, RpcServer, ServerController
-from libevrpc.cli.keys.roster import SERVER_NAME
+from libevrpc.net.addresses import SERVER_NAME
 from libevrpc.system import system
 
 CENTER = "127.7.0.1"

@@ -6,7 +6,6 @@ import re
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
-from libevrpc.cli.keys.roster import SERVER_NAME
 from libevrpc.config.inifile import parse_ini
 from libevrpc.config.kinds import KINDS
 from libevrpc.config.loading import parse_value
@@ -14,6 +13,7 @@ from libevrpc.config.patterns import ANY, patterns_of_service, read_rules
 from libevrpc.config.quotes import plain_value
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import SERVER_NAME
 
 INI = "libevrpc.ini"
 AUTHORITY_CERTIFICATE = "ca.pem"

@@ -17,10 +17,8 @@ import msgspec
 
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
-from libevrpc.net.addresses import format_address, is_host_name, parse_endpoint
+from libevrpc.net.addresses import SERVER_NAME, format_address, is_host_name, parse_endpoint
 
-SERVER_NAME = "server.libevrpc.internal"
-"""The name that clients expect of all servers, whose addresses may change. Centers lack it."""
 AUTHORITY = "authority"
 """The folder of the authority, beside those of the members."""
 CLIENT_PORT = 8899

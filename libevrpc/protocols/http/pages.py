@@ -20,6 +20,8 @@ if TYPE_CHECKING:  # not needed by a server without HTTP
 
 PAGES_MAX: Final = 1000
 """Most paths of one server."""
+READER_HEADER: Final = "x-libevrpc-reader"
+"""The names for which a center reads a page, percent-encoded and separated by blanks."""
 
 Page = Callable[["HttpRequest"], "HttpReply"]
 """Returns the reply of a request. Loop thread; must be quick."""
@@ -44,9 +46,14 @@ class MethodPage:
 
 @dataclass(frozen=True, slots=True)
 class MonitorPage:
-    """A page for GET that differs only for admins; `PageMaker` makes it beside the loops."""
+    """A page for GET that differs only for admins; `PageMaker` makes it beside the loops.
+
+    Attributes:
+        relays: it waits for another server, and differs by the names in the reader's certificate.
+    """
 
     make: Page
+    relays: bool = False
 
 
 @dataclass(frozen=True, slots=True)

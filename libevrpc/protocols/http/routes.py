@@ -57,7 +57,7 @@ from libevrpc.protocols.http.messages import (
     SentReply,
     altered_headers,
 )
-from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
+from libevrpc.protocols.http.pages import READER_HEADER, MethodPage, MonitorPage, Page, Upgrade
 
 log = get_logger(__name__)
 
@@ -97,7 +97,7 @@ class _ErrorReply(HttpReply):
 
 Target = HttpReply | Page | MonitorPage | HttpCall | Upgrade
 """What a request asks for; an `HttpReply` is sent as it is, and usually refuses it."""
-StartPage = Callable[[Page, HttpRequest, Callable[[HttpReply], object], int | str, bool], None]
+StartPage = Callable[..., None]
 """Makes a monitoring page beside the loops; see `PageMaker.start`."""
 
 
@@ -249,8 +249,10 @@ class HttpRoutes:
         self, page: MonitorPage, http: HttpRequest, answer: Callable[[HttpReply], object]
     ) -> PageRequest:
         """Return the event that has a page made beside the loops; `answer` is an engine's step."""
-        start = partial(self._start_page, partial(reply_of_page, page.make), http)
-        return PageRequest(start, answer, page_token_of(http.head))
+        make = partial(reply_of_page, page.make)
+        start = partial(self._start_page, make, http, relays=page.relays)
+        reader = http.head.headers.get(READER_HEADER)
+        return PageRequest(start, answer, page_token_of(http.head), reader)
 
     def decode(self, entry: Callee, request: Request) -> Any:
         """Return the handler's arguments; see `ServerEngine.decode`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from ipaddress import ip_address
 from math import inf
 
 from libevrpc.config.credentials import Tokens
@@ -13,6 +14,7 @@ from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.engine import TokenPlace
 from libevrpc.protocols.events import Head, Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE, Forwarded
+from libevrpc.registry.targets import parse_targets
 
 log = logging.getLogger(__name__)
 
@@ -129,10 +131,27 @@ class PeerCredentials:
             return head.has_tls, head.names, head.token
         token = self.token if self.token_name is not None else request.token
         has_tls = self.properties is not _plaintext_properties
-        return has_tls, self._certified_names(), (self._of_server and token) or b""
+        return has_tls, self.certified_names(), (self._of_server and token) or b""
 
-    def _certified_names(self) -> tuple[str, ...]:
+    def certified_names(self) -> tuple[str, ...]:
+        """Return the names in the peer's certificate."""
         return self.names[1:] if self.token_name else self.names
+
+    def is_center_of(self, registry: str) -> bool:
+        """Return True if the peer's certificate names the host of a center in this setting."""
+        proved = self.properties()
+        addresses = {ip_address(each.decode()) for each in proved.get("peer_ip", ())}
+        names = {each.decode().lower() for each in proved.get("peer_dns", ())}
+
+        def is_proved(host: str) -> bool:
+            try:
+                return ip_address(host) in addresses
+            except ValueError:
+                return host.removesuffix(".") in names
+
+        targets = parse_targets(registry) if registry.strip() else ()
+        centers = (end for each in targets if each.scheme == "center" for end in each.endpoints)
+        return any(is_proved(each.host) for each in centers)
 
     def properties_for(self, head: Head) -> dict[str, list[bytes]]:
         """Return the `properties`, but never a forwarding server's certificate as a caller's."""
@@ -156,7 +175,7 @@ class PeerCredentials:
             return checked
         if check_peer is None:  # The sender's map shows an earlier process at this address.
             return RpcError.from_errno(Errno.STOPPING, f"this server owns no key of {head.service}")
-        if error := check_peer(head, self._certified_names()):
+        if error := check_peer(head, self.certified_names()):
             return error
         name = "" if self._of_server is None else self._of_server.name_of(head.token)
         return (

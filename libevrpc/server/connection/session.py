@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import Any
+from urllib.parse import unquote
 
 from libevrpc.call.binding import Binding
 from libevrpc.call.stream import BurstStream, ServerStream
@@ -337,9 +338,14 @@ class Session(SessionCore):
             self.timers.last_read_s = self.poller.now_s  # the connection is idle from here on
             binding.act(page.answer, made)
 
-        names = self.calls.credentials.names_with(page.token)
-        admin = admin_among(names, self.calls.host.settings.admins)
-        page.start(binding.poster(answer), self.local_port, bool(admin))
+        credentials = self.calls.credentials
+        settings = self.calls.host.settings
+        admin = admin_among(credentials.names_with(page.token), settings.admins)
+        # An admin needs no proof to ask for less: it may be a center that `registry` lacks.
+        if page.reader is not None and (admin or credentials.is_center_of(settings.registry)):
+            admin = admin_among(map(unquote, page.reader.split()), settings.admins)
+        names = credentials.certified_names()
+        page.start(binding.poster(answer), self.local_port, bool(admin), names)
 
     def _break(self, error: ProtocolError, notified: bool = False) -> None:
         write = log.debug if isinstance(error, NotAcceptingError) else log.warning

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from threading import BoundedSemaphore
 from time import thread_time
 
 from libevrpc.clock import monotonic_s
@@ -16,6 +17,8 @@ SPAN_S = 30.0
 AGE_MAX_S = 2.0
 KEPT_MAX = 16
 WAITING_MAX = 64
+RELAYS_MAX = 16
+"""Each relayed page has its own thread, so that a frozen server delays no other page."""
 
 
 class PageMaker:
@@ -23,6 +26,7 @@ class PageMaker:
 
     def __init__(self) -> None:
         self._thread = SerialThread("libevrpc-pages")
+        self._relays = BoundedSemaphore(RELAYS_MAX)
         self._kept: dict[tuple[object, ...], tuple[float, HttpReply]] = {}
 
     def start(
@@ -32,11 +36,14 @@ class PageMaker:
         send: Callable[[HttpReply], object],
         port: int | str,
         is_admin: bool = False,
+        certified_names: tuple[str, ...] = (),
+        relays: bool = False,
     ) -> None:
         """Call `send` with the reply, now or on another thread. `page` must not raise."""
         head = request.head
-        key = head.path, head.query, head.headers.get("accept", ""), port, is_admin
-        request = HttpRequest(head, b"", port, is_admin)
+        names = certified_names if relays else ()  # The readers of other pages share them.
+        key = head.path, head.query, head.headers.get("accept", ""), port, is_admin, names
+        request = HttpRequest(head, b"", port, is_admin, names)
 
         def make() -> None:
             until_s, reply = self._kept.get(key, (0.0, None))
@@ -52,5 +59,14 @@ class PageMaker:
         kept = self._kept.get(key)
         if kept is not None and kept[0] > monotonic_s():
             send(kept[1])
-        elif not self._thread.run(make, WAITING_MAX):
+        elif not (self._run_alone(make) if relays else self._thread.run(make, WAITING_MAX)):
             send(HttpReply.text(503, "too many pages wait\n", ("Retry-After", "1")))
+
+    def _run_alone(self, make: Callable[[], None]) -> bool:
+        def run() -> None:
+            try:
+                make()
+            finally:
+                self._relays.release()
+
+        return self._relays.acquire(blocking=False) and SerialThread("libevrpc-relay").run(run)

@@ -1,0 +1,279 @@
+"""A center with the folders of `libevrpc keygen` shows the pages of its servers."""
+
+import asyncio
+import json
+import socket
+import ssl
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from http.client import HTTPSConnection
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from launch.process import HOST, free_ports
+
+from center.embed import CenterNode
+from center.monitoring import relay
+from center.monitoring.overview import Survey
+from center.monitoring.trouble import Trouble
+from libevrpc import HttpReply, RpcClient, RpcServer
+from libevrpc.cli.keys import certificates
+from libevrpc.cli.main import main
+from libevrpc.config.center_settings import CenterSettings
+from libevrpc.protocols.http.messages import HttpRequest
+from libevrpc.protocols.http.pages import READER_HEADER
+from libevrpc.server.calls.authentication import PeerCredentials
+from libevrpc.server.monitoring import page_maker
+from libevrpc.system import system
+from unit_test.support.rpc import WAIT_S, wait_until
+
+pytestmark = [pytest.mark.live, pytest.mark.slow]
+HOSTILE = "<script>alert(1)</script>"
+
+
+class Stock:
+    async def wait_for_lock(self):
+        await asyncio.Event().wait()
+
+    def fail(self):
+        raise ValueError(HOSTILE)
+
+
+def keygen(line):
+    assert main(["keygen", *line.split()]) == 0
+
+
+def get(reader, address, path, accept="application/json", **headers):
+    context = ssl.create_default_context(cafile="keys/ops/ca.pem")
+    context.check_hostname = False
+    if reader:
+        context.load_cert_chain(f"keys/{reader}/tls.pem", f"keys/{reader}/tls.key")
+    with closing(HTTPSConnection(address, timeout=WAIT_S, context=context)) as connection:
+        connection.request("GET", path, headers={"Accept": accept, **headers})
+        reply = connection.getresponse()
+        return SimpleNamespace(
+            status=reply.status, text=reply.read().decode(), location=reply.getheader("Location")
+        )
+
+
+class Site:
+    def __init__(self, stack):
+        self.stack = stack
+
+    def start_center(self, **settings):
+        folder = "keys/center-1"
+        node = CenterNode(
+            1,
+            f"{folder}/centers_list",
+            config=f"{folder}/libevrpc.ini",
+            new_cluster=True,
+            in_process=True,
+            data_dir="data",
+            **settings,
+        )
+        self.center = self.stack.enter_context(node).address
+
+    def serve(self, **settings):
+        server = RpcServer(f"{HOST}:0", config="keys/stock/libevrpc.ini", drain_s=0, **settings)
+        server.add_object(Stock())
+        self.stack.enter_context(server)
+        wait_until(lambda: server.address in get("ops", self.center, "/targets").text)
+        return server
+
+    def serve_busily(self, **settings):
+        server = self.serve(**settings)
+        client = self.stack.enter_context(RpcClient(server.address, config="keys/ops/libevrpc.ini"))
+        client.future("Stock.wait_for_lock", timeout_s=60)
+        client.future("Stock.fail").exception()
+        wait_until(lambda: "wait_for_lock" in get("ops", server.address, "/rpcz").text)
+        return server
+
+    def relayed(self, reader, server, page="rpcz", **options):
+        return get(reader, self.center, f"/server?address={server.address}&page={page}", **options)
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(page_maker, "AGE_MAX_S", 0.0)
+    for name in ("sync_file", "sync_folder"):
+        monkeypatch.setattr(system, name, lambda _: None)
+    ports = free_ports(2, HOST)
+    keygen(f"cluster keys --centers {HOST}:{ports[1]}")
+    listed = Path("keys/center-1/centers_list")
+    listed.write_text(listed.read_text().replace(f" {ports[1] - 1} ", f" {ports[0]} "))
+    keygen("identity keys/ops --admin")
+    keygen("identity keys/guest")
+    keygen("identity keys/stock --serves Stock")
+    with ExitStack() as stack:
+        yield Site(stack)
+
+
+def secrets_in(reply):
+    page = json.loads(reply.text)
+    return bool(page["running_calls"][0]["stack"]), HOSTILE in page["failed_calls"][0]["text"]
+
+
+def test_only_an_admin_sees_stacks_even_while_pages_are_kept(site, monkeypatch):
+    site.start_center()
+    server = site.serve_busily()
+    monkeypatch.setattr(page_maker, "AGE_MAX_S", 60.0)
+    monkeypatch.setattr(page_maker, "SHARE", 1e-9)
+    for reader in ("ops", "guest", "stock", "ops"):
+        reply = site.relayed(reader, server, **{READER_HEADER: "ops"})
+        assert secrets_in(reply) == (reader == "ops",) * 2
+
+
+def test_the_header_gives_nothing_to_anyone_but_a_listed_center(site):
+    keygen("identity keys/center-2 --centers later")
+    site.start_center()
+    server = site.serve_busily(admins="ops")
+    trusting = site.serve_busily(admins="ops later")
+
+    def sees(sender, reader, server=server):
+        return any(secrets_in(get(sender, server.address, "/rpcz", **{READER_HEADER: reader})))
+
+    assert sees("center-1", "other ops")
+    assert not sees("center-1", "other%20ops")
+    assert not any(sees(sender, "ops") for sender in ("guest", "stock", "center-2"))
+    assert not sees("center-2", "guest", trusting)
+
+
+@pytest.mark.parametrize(
+    ("registry", "kind", "name", "is_center"),
+    [
+        ("center://a:1,Gate:1", "peer_dns", "GATE", True),
+        ("center://[::1]:1", "peer_ip", "0:0:0:0:0:0:0:1", True),
+        ("center://127.0.0.1:1", "peer_dns", "127.0.0.1", False),
+        ("center://gate:1", "x509_common_name", "gate", False),
+        ("etcd://gate:1", "peer_dns", "gate", False),
+        ("", "peer_dns", "gate", False),
+    ],
+)
+def test_which_certificates_prove_a_center(registry, kind, name, is_center):
+    credentials = PeerCredentials(None, properties=lambda: {kind: [name.encode()]})
+    assert credentials.is_center_of(registry) == is_center
+
+
+def test_links_lead_to_the_relay_and_its_pages_keep_text_as_text(site, monkeypatch, capsys):
+    site.start_center()
+    server = site.serve_busily()
+    link = f"server?address={server.address}&amp;page="
+    stuck = Trouble("Stock", server.address, "stuck", "stuck", f"//{server.address}/rpcz")
+    monkeypatch.setattr(Survey, "trouble", lambda _: [stuck])
+    for path in ("/cluster", "/service?name=Stock"):
+        page = get("ops", site.center, path, "text/html").text
+        assert f'href="{link}status"' in page
+        assert f'href="{link}rpcz"' in page
+        assert f'href="//{server.address}' not in page
+    main(["status", site.center, "--config", "keys/ops/libevrpc.ini", "--check", "--json"])
+    assert f"https://{site.center}/{link.replace('&amp;', '&')}rpcz" in capsys.readouterr().out
+    page = site.relayed("ops", server, accept="text/html").text
+    assert (HOSTILE in page, "&lt;script&gt;alert" in page) == (False, True)
+    assert "wait_for_lock (center/test_relay.py:" in page.partition("<td><div>")[2]
+    assert f'name="address" value="{server.address}"><input type="hidden" name="page"' in page
+    assert "Stock/fail" in site.relayed("guest", server, "status", accept="text/plain").text
+
+
+def test_the_filter_reaches_the_server(site, monkeypatch):
+    site.start_center()
+    server = site.serve()
+    server.pages.add("/rpcz", lambda request: HttpReply.json(200, {"query": request.head.query}))
+    assert '"filter=a%26b%20c"' in site.relayed("ops", server, "rpcz&filter=a%26b+c").text
+
+
+def test_only_two_pages_of_the_servers_in_the_map_are_read(site):
+    site.start_center()
+    server = site.serve()
+    for page in ("docs", "metrics", "rpcz/../docs", ""):
+        assert site.relayed("ops", server, page).status == 404
+    assert site.relayed("ops", SimpleNamespace(address=site.center)).status == 404
+
+
+def test_the_center_lends_nobody_its_certificate_or_its_token(site):
+    keygen("token token --bare bare")
+    site.start_center(tls_client_cert="optional", token_file="token")
+    bearer = {"Authorization": f"Bearer {Path('bare').read_text().strip()}"}
+    server = RpcServer(f"{HOST}:0", config="keys/stock/libevrpc.ini", token_file="token")
+    server.add_object(Stock())
+    with server:
+        wait_until(lambda: server.address in get("ops", site.center, "/targets", **bearer).text)
+        assert site.relayed("", server, **bearer).location == f"//{server.address}/rpcz"
+        reply = site.relayed("ops", server, **bearer)
+        assert (reply.status, "needs a token" in reply.text) == (502, True)
+
+
+def test_a_server_with_a_certificate_for_its_host_is_read_directly(site):
+    authority = certificates.read_authority(
+        Path("keys/authority/ca.key"), Path("keys/authority/ca.pem")
+    )
+    key = certificates.read_key(Path("keys/stock/tls.key"))
+    issued = authority.issue(key, "stock", ["stock", HOST], serves=True)
+    Path("keys/stock/tls.pem").write_bytes(certificates.pem_of_certificate(issued))
+    site.start_center()
+    server = site.serve()
+    reply = site.relayed("ops", server, "rpcz&filter=a")
+    assert (reply.status, reply.location) == (307, f"//{server.address}/rpcz?filter=a")
+
+
+def test_bad_answers_are_a_502(site):
+    site.start_center()
+    server = site.serve()
+    server.pages.add("/rpcz", lambda _: answer)
+    for answer, cause in (  # noqa: B007 - the page reads it
+        (HttpReply(302, b"", (("Location", "/status"),)), "status 302"),
+        (HttpReply.text(200, "no JSON"), "Expecting value"),
+        (HttpReply.json(200, {'"><i>': 1}), "not the JSON of a page"),
+        (HttpReply.json(200, {"rows": [{}]}), "not the JSON of a page"),
+        (HttpReply.json(200, {"a": "x" * relay.LIMITS.body_bytes_max}), "more than"),
+    ):
+        reply = site.relayed("ops", server)
+        assert (reply.status, cause in reply.text) == (502, True), reply.text
+    answer = HttpReply.json(200, {"running_calls": [{"state": "STUCK"}]})
+    assert '<tr class="alarm">' in site.relayed("ops", server, accept="text/html").text
+
+
+def test_a_frozen_server_delays_no_other_page(site, monkeypatch):
+    monkeypatch.setattr(page_maker, "RELAYS_MAX", 1)
+    site.start_center()
+    server = site.serve()
+    asked, free = threading.Event(), threading.Event()
+
+    def fetch(*_):
+        asked.set()
+        free.wait(2 * WAIT_S)
+        return {"state": "SERVING"}
+
+    monkeypatch.setattr(relay.Relay, "_fetch", fetch)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(site.relayed, "ops", server)
+        try:
+            assert asked.wait(WAIT_S)
+            assert get("ops", site.center, "/cluster").status == 200
+            assert site.relayed("ops", server, "status").status == 503
+        finally:
+            free.set()
+        assert waiting.result().status == 200
+    wait_until(lambda: site.relayed("ops", server, "status").status == 200)
+
+
+def test_a_silent_or_foreign_server_is_a_502(site, monkeypatch):
+    monkeypatch.setattr(relay, "TIMEOUT_S", 0.5)
+    keygen("cluster other --centers gate")
+    keygen("identity other/stock --serves Stock")
+    files = {"tls_ca_file": "ca.pem", "tls_cert_file": "tls.pem", "tls_key_file": "tls.key"}
+    settings = CenterSettings(**{name: f"keys/center-1/{each}" for name, each in files.items()})
+    center = relay.Relay(settings, lambda: SimpleNamespace(has_server=bool))
+
+    def read(address):
+        head = SimpleNamespace(query=f"address={address}&page=rpcz")
+        reply = center.page(HttpRequest(head, b"", certified_names=("ops",)))
+        assert reply.status == 502
+        return reply.body.decode()
+
+    with socket.create_server((HOST, 0)) as silent:
+        assert "no answer in time" in read(f"{HOST}:{silent.getsockname()[1]}")
+    with RpcServer(f"{HOST}:0", config="other/stock/libevrpc.ini", registry="") as foreign:
+        assert "certificate verify failed" in read(foreign.address)
