@@ -84,6 +84,8 @@ from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import MonitorPage
+from libevrpc.server.monitoring.digest import read_failures
+from libevrpc.server.server import parts_of
 
 if TYPE_CHECKING:
     from center.monitoring.monitor import ClusterView
@@ -394,6 +396,7 @@ class Runner:
         server.add_service(service, inline=True)
         server.add_service({"Figures": self._overview.answer}, OVERVIEW, inline=True)
         server.add_service({"Trouble": self._overview.answer_trouble}, TROUBLE, inline=True)
+        self._overview.failures = partial(read_failures, parts_of(server).threads)
         if has_http:
             server.pages.remove(["/health"])
             server.pages.add("/health", self._health, public=True)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from center.monitoring.pacing import paced
 from center.monitoring.recent import RECENT_S, Recent
-from center.monitoring.rows import LEFT, LOST, STOPPED, RowChange, services_of
+from center.monitoring.rows import LEFT, LOST, STOPPED, SUSPECT, RowChange, services_of, state_of
 
 DEPARTED_S = 900.0
 """How long a server that has left is shown, if its service has other servers."""
@@ -31,6 +33,26 @@ class Departed(NamedTuple):
     at_s: float
 
 
+class Departure(NamedTuple):
+    """A server that has STOPPED or was LOST, and may have returned since."""
+
+    service: str
+    address: str
+    state: str
+    age_s: float
+    has_returned: bool = False
+
+
+@dataclass(slots=True)
+class _Absence:
+    """A departure that has ended. A goodbye after `since_s` makes it a planned one."""
+
+    key: Key
+    state: str
+    at_s: float
+    since_s: float
+
+
 class Departures:
     """The servers that have left their services. Thread-safe."""
 
@@ -42,11 +64,25 @@ class Departures:
         self._goodbyes: Recent[str] = Recent()
         self._returns: Recent[str] = Recent()  # what a center knows from before is void
         self._latest_s = self._swept_s = -math.inf
+        self._absences: deque[_Absence] = deque(maxlen=DEPARTED_MAX)
+        self._suspects: dict[Key, float] = {}
 
     def copy(self) -> dict[Key, Departed]:
         """Return the departures by service and address."""
         with self._lock:
             return self._departed.copy()
+
+    def history(self, now_s: float) -> list[Departure]:
+        """Return the departures whose reason is known, with the suspects as lost servers."""
+        with self._lock:
+            gone = [(key, *each, False) for key, each in self._departed.items()]
+            gone += [(key, LOST, at_s, False) for key, at_s in self._suspects.items()]
+            gone += [(each.key, each.state, each.at_s, True) for each in self._absences]
+        return [
+            Departure(*key, state, now_s - at_s, has_returned)
+            for key, state, at_s, has_returned in paced(gone)
+            if state != LEFT and now_s - at_s < DEPARTED_S
+        ]
 
     def within(self, span_s: float, now_s: float) -> dict[Key, Departed]:
         """Return the departures of the last `span_s`."""
@@ -62,10 +98,17 @@ class Departures:
             with self._lock:
                 for service in services_of(was) if was else ():
                     if service not in offered:
+                        self._suspects.pop((service, address), None)
                         self._put((service, address), Departed(STOPPED if now else LEFT, now_s))
-                for service in offered:
-                    if self._departed.pop((service, address), None) and was is None:
+                since_s = self._returns.time_of(address)
+                for key in [(service, address) for service in offered]:
+                    if (departed := self._departed.pop(key, None)) and was is None:
+                        self._absences.append(_Absence(key, *departed, since_s))
                         self._returns.note(address, now_s)
+                    if now is not None and state_of(now) == SUSPECT:
+                        self._suspects.setdefault(key, now_s)
+                    elif key in self._suspects:
+                        self._absences.append(_Absence(key, LOST, self._suspects.pop(key), now_s))
 
     def add(self, service: str, address: str, departed: Departed) -> None:
         """Take a departure that another center has seen, unless this one knows better."""
@@ -89,6 +132,14 @@ class Departures:
             self._goodbyes.note(address, at_s)
         with self._lock:
             unexplained, self._unexplained = self._unexplained, set()
+            for absence in (each for each in self._absences if each.state == LEFT):
+                since_s = max(absence.since_s, absence.at_s - RECENT_S)
+                if self._goodbyes.time_of(absence.key[1]) > since_s:
+                    absence.state = STOPPED
+                elif absence.at_s <= asked_s:
+                    absence.state = LOST
+            while self._absences and asked_s - self._absences[0].at_s >= DEPARTED_S:
+                self._absences.popleft()
         for key in paced(unexplained):
             with self._lock:
                 self._settle(key, asked_s)

@@ -60,7 +60,7 @@ class Exchange:
         self._calls = {key: call for key, call in self._calls.items() if key[0] != center}
 
     def ask(
-        self, now_s: float, live: Container[int]
+        self, now_s: float, live: Container[int], with_clients: bool = False
     ) -> Iterator[tuple[int, center_pb2.FiguresResponse]]:
         """Yield each center's id and answer on arrival, so that a silent one delays no other.
 
@@ -74,6 +74,7 @@ class Exchange:
                 continue
             within_s = now_s - self._answered_s.get(center, -math.inf)
             request = center_pb2.FiguresRequest(departed_within_s=within_s + 2 * EXCHANGE_S)
+            request.with_clients = with_clients
             try:
                 futures[self._call_of(center).future(request)] = center
             except EvrpcError as exc:  # the token file is unreadable by now

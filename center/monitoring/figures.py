@@ -10,6 +10,7 @@ from functools import cached_property
 
 from center.core.map_state import MapState
 from center.core.members import SERVERS_MAX
+from center.monitoring.client_digests import Claim, ClientDigestStore, client_name, newest_of
 from center.monitoring.pacing import paced
 from center.monitoring.recent import Recent
 from libevrpc.clock import monotonic_s
@@ -65,9 +66,14 @@ class Figures:
 
     Args:
         expiry_s: older figures are not shown: the server is silent, or reports to another center.
+
+    Attributes:
+        clients: the digests of the clients of this center.
     """
 
     def __init__(self, expiry_s: float) -> None:
+        self.clients = ClientDigestStore()
+        self._clients_of_others: dict[int, _Fetched] = {}  # Not every answer has them.
         self._expiry_s = expiry_s
         self._others_expiry_s = expiry_s + 2 * EXCHANGE_S
         self._own: dict[str, tuple[float, bytes]] = {}  # time, report
@@ -136,6 +142,25 @@ class Figures:
                     at_s, encoded, expiry_s = fetched.at_s - age_s, report, self._others_expiry_s
         return _decoded(encoded) if monotonic_s() - at_s < expiry_s else None
 
+    def claims(self) -> tuple[list[Claim], int]:
+        """Return the valid digests of the clients of all centers, and how many had no room."""
+        now_s = monotonic_s()
+        columns = [(now_s - e.at_s, e.answer.clients) for e in self._clients_of_others.values()]
+        columns.append((0.0, self.clients.columns()))
+        claims = []
+        for identity, age_s, encoded in paced(newest_of(columns)):
+            if (digest := decode_digest(encoded)) is not None:
+                digest.uptime_s += age_s
+                for finding in digest.findings:
+                    finding.since_s += age_s
+                    finding.quiet_s += age_s
+                claims.append(Claim(client_name(identity or digest.program), digest))
+        return claims, sum(each.dropped for _, each in columns)
+
+    def refusals_of_others(self) -> dict[int, bytes]:
+        """Return the digests of the callers that the other centers have refused."""
+        return {center: each.answer.refusals for center, each in self._of_others.items()}
+
     def add_to(self, status: StatusResponse) -> None:
         """Give the servers of `status` their newest loads, and their other figures."""
         for server in status.servers:
@@ -165,7 +190,10 @@ class Figures:
 
     def take(self, center: int, answer: FiguresResponse) -> None:
         """Replace the figures of the servers that report to another center. One thread."""
-        self._of_others = {**self._of_others, center: _Fetched(answer, monotonic_s())}
+        fetched = _Fetched(answer, monotonic_s())
+        self._of_others = {**self._of_others, center: fetched}
+        if answer.HasField("clients"):
+            self._clients_of_others = {**self._clients_of_others, center: fetched}
 
     def expire(self) -> None:
         """Forget old answers and deregistrations. For the thread that calls `take`."""
@@ -176,6 +204,8 @@ class Figures:
             for center, fetched in self._of_others.items()
             if now_s - fetched.at_s < self._others_expiry_s
         }
+        kept = self._clients_of_others.items()
+        self._clients_of_others = {at: each for at, each in kept if at in self._of_others}
 
     def sum_up(self, served: MapState) -> list[ServiceSums]:
         """Renew the sums that `own` returns, and return those of all centers. One thread."""
@@ -210,8 +240,13 @@ def rates_in(report: ReportRequest | None, services: int) -> list[float]:
 
 def digest_in(report: ReportRequest | None) -> Digest | None:
     """Return the digest of a report; None if it is invalid, or missing as in one of 0.3.0."""
+    return None if report is None else decode_digest(report.digest)
+
+
+def decode_digest(encoded: bytes) -> Digest | None:
+    """Return a digest; None if it is empty or invalid."""
     try:
-        digest = Digest.FromString(b"" if report is None else report.digest)
+        digest = Digest.FromString(encoded)
     except DECODE_ERRORS:
         return None
     return digest if SPAN_MIN_S <= digest.span_s < math.inf else None

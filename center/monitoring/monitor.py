@@ -13,7 +13,7 @@ from center.core.map_state import MapState
 from center.core.messages import State
 from center.monitoring.charts import POINTS
 from center.monitoring.figures import digest_in, recent_calls_in
-from center.monitoring.history import History
+from center.monitoring.history import KEPT, History
 from center.monitoring.keys import key_tables
 from center.monitoring.overview import Overview, Reasons, ServiceSummary
 from center.monitoring.rows import (
@@ -27,7 +27,7 @@ from center.monitoring.rows import (
     services_of,
     state_of,
 )
-from center.monitoring.service_map import arrows_of, map_table, service_url
+from center.monitoring.service_map import map_table, service_url
 from center.monitoring.trouble import Trouble
 from center.serving.long_polls import WaitingClients
 from center.serving.served_snapshot import ServedSnapshot
@@ -40,7 +40,7 @@ from libevrpc.net.addresses import UNIX_PREFIX
 from libevrpc.observe.metrics import Metric, single
 from libevrpc.observe.oneline import counted
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
-from libevrpc.protocols.http.report import Bar, Chart, Link, Report, Table, render
+from libevrpc.protocols.http.report import Bar, Chart, Link, Report, Table, filter_of, render
 
 __all__ = ["ClusterView"]
 
@@ -54,6 +54,7 @@ _CHARTS = (
 )
 _CLIENTS_HERE = '"Clients here" counts those that watch this service through this center.'
 _DEPARTED = "STOPPED: it left on purpose. LOST: it crashed, or no longer reports."
+_LATEST = f"The latest {KEPT} at most."
 _RECENT_COLUMNS = (
     "address calls errors_percent mean_ms p99_below_ms waiting in_flight canary tags faults_percent"
 )
@@ -97,7 +98,9 @@ class ClusterView:
         if request.head.path == "/targets":
             return self._targets()
         if request.head.path != "/service":
-            return render(request, self.report(history, query.get("key", "")), menu)
+            return render(
+                request, self.report(history, query.get("key", ""), filter_of(request)), menu
+            )
         if query.get("name") not in self._services:
             return HttpReply.text(404, "no such service; /cluster lists them: /service?name=NAME\n")
         return render(request, self._service_report(query["name"]), menu)
@@ -154,8 +157,8 @@ class ClusterView:
 
     # -- the page of the cluster ----------------------------------------------------------
 
-    def report(self, history: History, key: str) -> Report:
-        """Return the page of the cluster, with the owners of `key` unless it is empty."""
+    def report(self, history: History, key: str, wanted: str = "") -> Report:
+        """Return the page of the cluster, with the owners of `key`, for the filter `wanted`."""
         status = self._status
         trouble = self._survey.trouble()
         troubled = {each.service for each in trouble if each.service}
@@ -177,7 +180,7 @@ class ClusterView:
             here += f" It also has {counted(self._xds_streams, 'open stream')} of xDS clients."
         tables = (
             self._trouble_table(trouble),
-            map_table(arrows_of(self._survey.digests), traffic, troubled),
+            map_table(self._survey.witnesses.arrows, traffic, troubled, wanted),
             self._service_table("services", self._services, troubled),
             self._centers(),
             Table(
@@ -196,10 +199,15 @@ class ClusterView:
                 links,
                 "key",
             ),
-            Table("map_history", "age_s epoch version servers keys_moved why", _aged(history.maps)),
-            Table("elections", "age_s epoch leader this_center", _aged(history.elections)),
+            Table(
+                "map_history",
+                "age_s epoch version servers keys_moved why",
+                _aged(history.maps),
+                _LATEST,
+            ),
+            Table("elections", "age_s epoch leader this_center", _aged(history.elections), _LATEST),
             Table("clients", "address service epoch map_version", clients, here),
-            Table("log", "age_s level text", _aged(history.messages)),
+            Table("log", "age_s level text", _aged(history.messages), _LATEST),
         )
         return Report(f"Cluster, seen by center {status.id}", facts, tables)
 
@@ -210,6 +218,10 @@ class ClusterView:
                 f" Servers that send no findings, as those of earlier releases: {silent}."
                 " Only their callers can name them."
             )
+        if left_out := self._survey.witnesses.left_out():
+            note += f" Arrows and findings that had no room in the reports: {left_out}."
+        if dropped := self._survey.witnesses.dropped:
+            note += f" Clients whose reports had no room at the centers: {dropped}."
         rows = [(*each[:-1], each.page.removeprefix("//")) for each in trouble]
         links = {each.page.removeprefix("//"): each.page for each in trouble}
         links |= {e.server: e.page for e in trouble if e.page.startswith(f"//{e.server}/")}

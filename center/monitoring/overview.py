@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from itertools import cycle
 from typing import Any, NamedTuple
 
@@ -23,7 +23,14 @@ from center.core.planning import SlotPlanner
 from center.monitoring.charts import Charts
 from center.monitoring.departures import Departed, Departures
 from center.monitoring.exchange import ASK_S, Exchange
-from center.monitoring.figures import EXCHANGE_S, Figures, digest_in, rates_in, recent_calls_in
+from center.monitoring.figures import (
+    EXCHANGE_S,
+    Figures,
+    decode_digest,
+    digest_in,
+    rates_in,
+    recent_calls_in,
+)
 from center.monitoring.keys import Holds
 from center.monitoring.pacing import paced
 from center.monitoring.rows import (
@@ -32,6 +39,7 @@ from center.monitoring.rows import (
     STATES,
     STOPPED,
     SUSPECT,
+    UP,
     RowChange,
     services_of,
     state_of,
@@ -39,17 +47,23 @@ from center.monitoring.rows import (
 from center.monitoring.service_map import Digested, Traffic
 from center.monitoring.trouble import Trouble, find_trouble
 from center.monitoring.weight_log import WeightLog
+from center.monitoring.witnesses import Witnesses
 from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import RpcError, ServerController, StatusCode
 from libevrpc.clock import boottime_s, monotonic_s
 from libevrpc.cluster.clustermap import ServerEntry
+from libevrpc.cluster.findings import DIGEST_BYTES_MAX, Kind
 from libevrpc.gen import center_pb2
 from libevrpc.net.serial_thread import SerialThread
+from libevrpc.observe.failure_counts import Cause
 from libevrpc.observe.failures import get_logger
+from libevrpc.registry.backends.center.digest import Counts, Digester, encode
 
 log = get_logger(__name__)
 
 ANSWERS_WAITING_MAX = 32
+ANSWERED_ROWS_MAX = 50
+"""Of the trouble in a status. The page has all rows."""
 TROUBLE = center_pb2.DESCRIPTOR.services_by_name["CenterTrouble"]
 
 
@@ -92,17 +106,28 @@ class ServiceSummary:
         return next(filter(self.servers.get, STATES))
 
 
-class Survey(NamedTuple):
-    """All services at one moment, the servers that send a digest, and the slots without one."""
+@dataclass
+class Survey:
+    """All services at one moment, the servers that send a digest, and the slots without one.
 
-    services: dict[str, ServiceSummary]
-    digests: list[Digested]
-    unserved: Callable[[], Iterable[Trouble]] = tuple
+    Attributes:
+        witness: returns all that was reported, which only pages and the status need.
+    """
+
+    witness: Callable[[Survey], Witnesses]
+    unserved: Callable[[], Iterable[Trouble]]
+    services: dict[str, ServiceSummary] = field(default_factory=dict)
+    digests: list[Digested] = field(default_factory=list)
+
+    @cached_property
+    def witnesses(self) -> Witnesses:
+        """See `witness`."""
+        return self.witness(self)
 
     def trouble(self) -> list[Trouble]:
         """Return what is wrong."""
         down = [name for name, each in self.services.items() if each.state in (SUSPECT, LOST)]
-        return find_trouble(self.digests, down, self.unserved())
+        return find_trouble(self.witnesses, down, self.unserved())
 
     def add_server(self, entry: ServerEntry, report: center_pb2.ReportRequest | None) -> None:
         """Add a server of the map, with its newest figures."""
@@ -143,6 +168,7 @@ class Overview:
 
     Attributes:
         link: returns the link to show for a direct one; see `relayed_link`.
+        failures: returns those of this center's own server since the last time, given the time.
     """
 
     def __init__(
@@ -158,6 +184,9 @@ class Overview:
         self.departures = Departures()
         self.charts = Charts()
         self.link: Callable[[str], str] = str
+        self.failures: Callable[[float], Counts] = Counts
+        self._digester = Digester(monotonic_s())
+        self._refusals = b""
         self._snapshot = snapshot
         self._exchange = Exchange(others, credentials, tls_optional)
         self._planner = planner
@@ -218,12 +247,23 @@ class Overview:
 
     def survey(self, served: MapState | None) -> Survey:
         """Return the services of a map, and those that have lost their servers."""
-        found = Survey({}, [], partial(self._holds.trouble, served or MapState(), monotonic_s()))
+        found = Survey(
+            self._witness, partial(self._holds.trouble, served or MapState(), monotonic_s())
+        )
         for entry in paced(served.rows.copy().values()) if served is not None else ():
             found.add_server(entry, self.figures.of(entry.address))
         for (service, _), departed in paced(self.departures.copy().items()):
             found.services.setdefault(service, ServiceSummary()).servers[departed.state] += 1
         return found
+
+    def _witness(self, survey: Survey) -> Witnesses:
+        encoded = {f"center {at}": each for at, each in self.figures.refusals_of_others().items()}
+        encoded["this center"] = self._refusals
+        refusals = {name: found for name, each in encoded.items() if (found := decode_digest(each))}
+        up = {name: each.servers[UP] for name, each in survey.services.items()}
+        claims, dropped = self.figures.claims()
+        departures = self.departures.history(monotonic_s())
+        return Witnesses(survey.digests, up, claims, departures, refusals, dropped)
 
     def rates_of(self, entry: ServerEntry) -> Mapping[str, tuple[float, float]]:
         """Return a server's calls and errors a second, by service."""
@@ -235,14 +275,27 @@ class Overview:
         """Handle `Trouble`, on another thread."""
 
         def reply() -> None:
-            rows = self.survey(self._snapshot().map).trouble()
-            rows = [each._replace(page=self.link(each.page)) for each in rows]
-            views = [center_pb2.TroubleView(**each._asdict()) for each in rows]
-            deferred.reply(center_pb2.TroubleResponse(rows=views))
+            deferred.reply(self._trouble_response())
 
         deferred = controller.defer()
         if not self._trouble_answers.run(reply, ANSWERS_WAITING_MAX):
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many requests for the trouble")
+
+    def _trouble_response(self) -> center_pb2.TroubleResponse:
+        survey = self.survey(self._snapshot().map)
+        rows, response = survey.trouble(), center_pb2.TroubleResponse()
+        if len(rows) > ANSWERED_ROWS_MAX:
+            text = f"{len(rows) - ANSWERED_ROWS_MAX + 1} more rows are left out."
+            rows = [*rows[: ANSWERED_ROWS_MAX - 1], Trouble("", "", "", text, "cluster")]
+        for each in rows:
+            response.rows.add(**each._replace(page=self.link(each.page))._asdict())
+        for entry, digest in survey.digests:
+            if any(each.kind == Kind.STUCK for each in digest.findings):
+                response.stuck.append(entry.address)
+        for service, _, losses in survey.witnesses.losses():
+            for loss in losses:
+                response.lost.add(address=loss.who, service=service, age_s=loss.age_s)
+        return response
 
     # -- for the other centers ------------------------------------------------------------
 
@@ -250,7 +303,10 @@ class Overview:
         """Handle `Figures`: send those of this center, on another thread."""
 
         def reply() -> None:
-            deferred.reply(self._own_figures(request.departed_within_s))
+            figures = self._own_figures(request.departed_within_s)
+            if request.with_clients:
+                figures.clients.CopyFrom(self.figures.clients.columns())
+            deferred.reply(figures)
 
         deferred = controller.defer()
         if not self._answers.run(reply, ANSWERS_WAITING_MAX):
@@ -258,6 +314,7 @@ class Overview:
 
     def _own_figures(self, within_s: float) -> center_pb2.FiguresResponse:
         answer = self.figures.own()
+        answer.refusals = self._refusals
         reasons = self._own_reasons() if self._snapshot().state is State.LEADING else {}
         answer.reasons.SetInParent()
         answer.reasons.addresses.extend(reasons.keys())
@@ -287,16 +344,26 @@ class Overview:
                 try:
                     # The leader's weights need every report, and servers send one each second.
                     if regular or self._snapshot().state is State.LEADING:
-                        self._collect()
+                        self._collect(with_clients=regular)
                     if regular:
                         self._extend_charts()
+                        self._digest_refusals()
                     self._log_weights()
                 except Exception:
                     log.exception("collecting the figures of the cluster failed")
 
-    def _collect(self) -> None:
+    def _digest_refusals(self) -> None:
+        """Find the callers that this center refuses, which therefore cannot report that."""
+        counts = Counts(monotonic_s())
+        for step in self.failures(counts.at_s).values():
+            refused = {e: n for e, n in step.failures.items() if e.cause is Cause.REFUSED}
+            counts.add_failures("", refused)
+        self._refusals = encode(self._digester.digest(counts), DIGEST_BYTES_MAX)
+
+    def _collect(self, with_clients: bool = False) -> None:
         asked_s, served, answers = monotonic_s(), self._snapshot().map, []
-        for center, answer in self._exchange.ask(asked_s, served.centers if served else ()):
+        live = served.centers if served else ()
+        for center, answer in self._exchange.ask(asked_s, live, with_clients):
             self.figures.take(center, answer)
             answers.append(answer)
             if center == self._snapshot().leader:

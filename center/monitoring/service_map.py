@@ -1,4 +1,4 @@
-"""The map of the services: who calls whom, summed from the digests of all servers."""
+"""The map of the services: who calls whom, summed from the digests of all servers and clients."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 from urllib.parse import urlencode
 
 from center.monitoring import picture
+from center.monitoring.client_digests import Claim, is_client
 from center.monitoring.pacing import paced
 from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.cluster.findings import is_failing
 from libevrpc.gen.center_pb2 import Digest
 from libevrpc.protocols.http.report import Table
 
-ROWS_MAX = 1000
-"""The arrows in the table. Like those of the picture, the failing and the busiest ones stay."""
 BOXES_MAX, ARROWS_MAX = 60, 150
 _NOTE = (
-    "The calls that handlers have made in the last minute. An arrow has their rate, share of errors"
-    " and mean latency, as the callers see them. Declared exceptions are no errors."
+    "The calls of handlers and clients in the last minute. An arrow has their rate, share of errors"
+    " and mean latency, as the callers report them. Declared exceptions are no errors."
 )
 
 
@@ -92,13 +92,15 @@ def service_url(name: str) -> str:
     return f"service?{urlencode({'name': name})}"
 
 
-def arrows_of(servers: Iterable[Digested]) -> dict[tuple[str, str], Traffic]:
-    """Return the calls between services, by the calling and the called one."""
+def arrows_of(
+    servers: Iterable[Digested], claims: Iterable[Claim] = ()
+) -> dict[tuple[str, str], Traffic]:
+    """Return the calls to services, by the calling service or client and the called one."""
     arrows: defaultdict[tuple[str, str], Traffic] = defaultdict(Traffic)
-    for _, digest in paced(servers):
+    for client, digest in paced(chain((("", each.digest) for each in servers), claims)):
         span_s = digest.span_s
         for each in digest.dependencies[:]:
-            traffic = arrows[each.service, each.target]
+            traffic = arrows[client or each.service, each.target]
             traffic.add(span_s, each.calls, each.errors, each.timed, each.sum_s)
     return dict(arrows)
 
@@ -107,20 +109,23 @@ def map_table(
     arrows: Mapping[tuple[str, str], Traffic],
     services: Mapping[str, Traffic],
     troubled: Collection[str],
+    wanted: str = "",
 ) -> Table:
     """Return the table of the arrows, with their picture.
 
     Args:
         services: all of the cluster, each with its own calls.
         troubled: the services that the table of trouble names.
+        wanted: the page's filter. The arrows that have it are drawn first.
     """
 
     def rank(pair: tuple[str, str]) -> tuple[object, ...]:
         # By powers of ten, so that the picture does not change with each small change of a rate.
         busy = int(math.log10(1 + arrows[pair].calls))
-        return not arrows[pair].is_failing, pair[1] not in troubled, -busy, pair
+        is_wanted = wanted in " ".join(pair).lower()
+        return not is_wanted, not arrows[pair].is_failing, pair[1] not in troubled, -busy, pair
 
-    ranked = {pair: arrows[pair] for pair in sorted(arrows, key=rank)[:ROWS_MAX]}
+    ranked = {pair: arrows[pair] for pair in sorted(arrows, key=rank)}
     rows = [
         (*pair, _rounded(each.calls_per_s), each.faults_percent, each.mean_ms)
         for pair, each in ranked.items()
@@ -165,7 +170,9 @@ def _draw(
     boxes = [
         picture.Box(name, services[name].label(" faults"), service_url(name), name in troubled)
         if name in services
-        else picture.Box(name, "not in this cluster", "", name in troubled)
+        else picture.Box(
+            name, "" if is_client(name) else "not in this cluster", "", name in troubled
+        )
         for name in sorted(names)
     ]
     lines = [picture.Arrow(*pair, each.label(""), each.is_failing) for pair, each in arrows.items()]

@@ -1,40 +1,43 @@
-"""What is wrong in the cluster: the findings of all servers, each under the name of its cause.
+"""What is wrong in the cluster: one row for each symptom, under the deepest service that has it.
 
-A failure is seen at every hop above its cause. So a finding about a nested call is filed under the
-called server, and is dropped if that server, or one further down, has reported the cause itself.
+Servers and callers report findings; see libevrpc/registry/backends/center/symptoms.py. This module
+groups those that describe the same calls, and `facts` writes their text.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
-from math import inf
-from statistics import median
-from typing import NamedTuple
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple, TypeVar
 
-from center.monitoring.pacing import paced
-from center.monitoring.rows import services_of
-from center.monitoring.service_map import Digested, arrows_of, service_url
+from center.monitoring.client_digests import client_name
+from center.monitoring.facts import Seen, describe, list_changes, shortly_before, since_of
+from center.monitoring.service_map import service_url
+from center.monitoring.witnesses import Witnesses
 from libevrpc.balancing.tags import share_of
-from libevrpc.cluster.findings import ADDRESSES_MAX, USUAL_CALLS_MIN, Kind
-from libevrpc.gen.center_pb2 import Finding, MethodSpeed
+from libevrpc.cluster.findings import ADDRESSES_MAX, SLOW_S, SLOWER_FACTOR, Kind
 from libevrpc.net.addresses import UNIX_PREFIX
+from libevrpc.observe.failure_counts import Cause
+from libevrpc.observe.oneline import counted
 
-ROWS_MAX = 50
-SERVERS_NAMED_MAX = 5
-"""Of one service with one kind of trouble; one more row counts the others."""
-_SLOWER_FACTOR = 4.0
-_RANKS: Mapping[str, int] = {kind: rank for rank, kind in enumerate(Kind)}
-_CAN_FOLLOW = Kind.OVERLOADED, Kind.SLOW, Kind.DEPENDENCY, Kind.NESTED
-"""The kinds of trouble that a dependency can cause."""
+Key = TypeVar("Key")
+
+_RANKS = {kind: rank for rank, kind in enumerate(Kind)}
+_LATE = Kind.STUCK, Kind.OVERLOADED, Kind.SLOW
+_LOSSES = Kind.RESTARTING, Kind.LOST
+_USUAL_S_MIN, _TIGHT_FACTOR = 0.005, 1.25
+"""A timeout is short if it is hardly longer than the usual time, or than a network's delays."""
+_STANDS_OUT = 4.0
+"""A server is not named if another one has so many times its share of affected calls."""
 
 
 class Trouble(NamedTuple):
     """One thing that is wrong.
 
     Attributes:
-        server: the address of the cause; empty if that is the whole service, or unknown.
+        service: the service or the client under which it is listed.
+        server: its address, if exactly one server is affected.
         page: explains it; `//HOST:PORT/PATH` of a server, or a path of the center.
     """
 
@@ -45,223 +48,280 @@ class Trouble(NamedTuple):
     page: str
 
 
-class _Found(NamedTuple):
-    address: str
-    finding: Finding
+@dataclass(slots=True)
+class _Row:
+    """The findings of one row: those of the called service's servers, and those of its callers.
+
+    Attributes:
+        caller: the row is listed under this caller, and not under the service.
+        text: of a row that does not come from findings, with its `addresses`.
+    """
+
+    service: str
+    kind: str
+    own: list[Seen] = field(default_factory=list)
+    callers: list[Seen] = field(default_factory=list)
+    caller: str = ""
+    text: str = ""
+    addresses: Sequence[str] = ()
 
 
 def find_trouble(
-    servers: Sequence[Digested], down: Iterable[str], unserved: Iterable[Trouble] = ()
+    witnesses: Witnesses, down: Iterable[str], unserved: Iterable[Trouble] = ()
 ) -> list[Trouble]:
-    """Return the trouble of a cluster whose services `down` have lost all servers; causes first."""
-    text = "Its servers have crashed or no longer report."
-    rows = [Trouble(name, "", Kind.DOWN, text, service_url(name)) for name in down]
+    """Return the trouble, the deepest first. The services `down` have lost all servers."""
+    rows = [
+        _Row(each, Kind.DOWN, text="Its servers have crashed or no longer report.") for each in down
+    ]
     named = {row.service for row in rows}
-    return _Cluster(servers).explain(rows + [row for row in unserved if row.service not in named])
+    rows += [
+        _Row(each.service, each.kind, text=each.text, addresses=[each.server])
+        for each in unserved
+        if each.service not in named
+    ]
+    for service, kind, losses in witnesses.losses():
+        if service not in named:
+            text = f"{list_changes(losses)}."
+            rows.append(_Row(service, kind, text=text, addresses=[e.who for e in losses]))
+    return _Grouping(witnesses, rows).trouble()
 
 
-class _Cluster:
-    """The servers that have sent a digest. A healthy one costs little: most steps never run."""
+class _Grouping:
+    """Moves each finding into a row, or drops it because a deeper one describes the same calls."""
 
-    def __init__(self, servers: Sequence[Digested]) -> None:
-        self._servers = servers
-        self._found = [
-            _Found(entry.address, finding)
-            for entry, digest in paced(servers)
-            for finding in digest.findings[:]
-        ]
+    def __init__(self, witnesses: Witnesses, rows: list[_Row]) -> None:
+        self._cluster = witnesses
+        self._rows = rows
+        self._seen, self._minor = witnesses.findings()
 
-    @cached_property
-    def _by_address(self) -> Mapping[str, Digested]:
-        return {each.entry.address: each for each in self._servers}
+    def trouble(self) -> list[Trouble]:
+        """Return the rows in their order. Once."""
+        self._group_short_timeouts()
+        self._group_refusals()
+        nested = self._take(lambda each: each.finding.kind == Kind.NESTED)
+        late = {each.service for each in self._seen if each.is_late and not each.finding.deeper}
+        late |= {row.service for row in self._rows if row.kind == Kind.DOWN}
+        of_callers = _by(self._take(lambda each: bool(each.caller)), _origin_of)
+        for service, own in _by(self._seen, lambda each: each.service).items():
+            of_callers.setdefault(service, [])
+            self._group_service(service, own, of_callers.pop(service), late)
+        for service, callers in of_callers.items():
+            self._group_service(service, [], callers, late)
+        troubled = {e.service for e in self._rows if e.kind not in _LOSSES or e.callers}
+        for service, own in _by(nested, lambda each: each.service).items():
+            if not self._cluster.is_above(service, troubled):
+                self._rows.append(_Row(service, Kind.NESTED, own))
 
-    @cached_property
-    def _server_counts(self) -> Counter[str]:
-        return Counter(name for each in paced(self._servers) for name in services_of(each.entry))
+        def rank(row: _Row) -> tuple[object, ...]:
+            is_above = not row.caller and self._cluster.is_above(row.service, troubled)
+            return is_above, _RANKS.get(Kind(row.kind), 0), row.caller or row.service
 
-    @cached_property
-    def _callees(self) -> Mapping[str, set[str]]:
-        callees = defaultdict(set)
-        for service, target in arrows_of(self._servers):
-            callees[service].add(target)
-        return callees
+        return [self._written(row) for row in sorted(self._rows, key=rank)]
 
-    def explain(self, rows: list[Trouble]) -> list[Trouble]:
-        """Return these rows and those of the findings, in their order and within their limits."""
-        rows = [*rows, *self._own_rows(), *self._refusal_rows()]
-        rows += self._dependency_rows(rows)
-        named = {(row.service, row.server) for row in rows}
-        slow = [row for row in self._slow_rows() if (row.service, row.server) not in named]
-        troubled = {row.service for row in (*rows, *slow)}
-        causes = {service: self._troubled_below(service, troubled) for service in troubled}
-        rows = [row for row in rows if row.kind != Kind.NESTED or not causes[row.service]]
-        rows += [row for row in slow if not causes[row.service]]
+    def _take(self, is_wanted: Callable[[Seen], bool]) -> list[Seen]:
+        """Remove some of the findings that have no row yet, and return them."""
+        groups = _by(self._seen, is_wanted)
+        self._seen = groups.get(False, [])
+        return groups.get(True, [])
 
-        def cause_of(row: Trouble) -> str:
-            return causes[row.service] if row.kind in _CAN_FOLLOW else ""
+    # -- what is listed under a caller ----------------------------------------------------
 
-        rows.sort(key=lambda row: (bool(cause_of(row)), _RANKS.get(row.kind, 0), row[:2]))
-        return [self._completed(row, cause_of(row)) for row in _bounded(rows)]
+    def _group_short_timeouts(self) -> None:
+        """List the callers that leave less time than calls usually take.
 
-    def _completed(self, row: Trouble, cause: str) -> Trouble:
-        """Mark the row of a canary, and one that may follow from the trouble of another service."""
-        if cause:
-            row = row._replace(text=f"{row.text} This may follow from the trouble of {cause}.")
-        if (server := self._by_address.get(row.server)) and share_of(server.entry.tags):
-            row = row._replace(kind=f"{row.kind} (canary)")
-        return row
+        Deadlines are passed on, so the topmost such caller explains the expiries below it.
+        """
+        cluster, usual_s = self._cluster, defaultdict[tuple[str, ...], float](float)
+        for each in (*self._seen, *self._minor):  # The earliest symptom has the cleanest figure.
+            if not each.caller and (found_s := each.finding.usual_s):
+                key = each.service, *each.finding.methods[:1]
+                usual_s[key] = min(usual_s[key] or found_s, found_s)
+        affected = _by((each for each in self._seen if each.caller), lambda each: each.service)
+        timed_out = {e.service for e in self._seen if e.finding.timeout_s and not e.caller}
 
-    def _page(self, *addresses: str, service: str) -> str:
-        """Return the /rpcz of the first server that a browser can reach, or the service's page."""
-        for address in addresses:
-            if address in self._by_address and not address.startswith(UNIX_PREFIX):
-                return f"//{address}/rpcz"
-        return service_url(service)
+        def expires_within(seen: Seen, factor: float, least_s: float = 0.0) -> bool:
+            own_s = usual_s[seen.service, *seen.finding.methods[:1]] or seen.finding.usual_s
+            return 0.0 < seen.finding.timeout_s <= max(factor * max(own_s, _USUAL_S_MIN), least_s)
 
-    def _own_rows(self) -> Iterator[Trouble]:
-        """Yield what servers have found wrong with themselves."""
-        refusers = {
-            (finding.target, address)
-            for _, finding in self._found
-            if finding.kind == Kind.REFUSED
-            for address in _refusers(finding)
-        }
-        for address, finding in self._found:
-            service = finding.service
-            is_explained = not refusers.isdisjoint([(service, address), (service, "*")])
-            if finding.target or (finding.kind == Kind.REFUSING and is_explained):
+        def is_short(seen: Seen) -> bool:
+            if expires_within(seen, _TIGHT_FACTOR):
+                return True
+            # Such a timeout is no proof of slow calls, so the other callers decide.
+            names = {each.caller for each in affected.get(seen.service, ())}
+            is_alone = names == {seen.caller} and len(cluster.callers[seen.service]) > 1
+            return is_alone and expires_within(seen, SLOWER_FACTOR, SLOW_S)
+
+        short = self._take(is_short)
+        rows: dict[tuple[str, str], _Row] = {}
+        below: set[str] = set()
+        for each in sorted(short, key=lambda e: (-len(cluster.reach(e.service)), not e.caller)):
+            if each.caller in below or (not each.caller and each.service in below):
                 continue
-            for name in [service] if service else services_of(self._by_address[address].entry):
-                page = self._page(address, service=name)
-                yield Trouble(name, address, finding.kind, finding.text, page)
-
-    def _refusal_rows(self) -> Iterator[Trouble]:
-        """Yield refused calls under the side on which fewer servers differ from their peers."""
-        groups: defaultdict[str, list[_Found]] = defaultdict(list)
-        for each in self._found:
-            if each.finding.kind == Kind.REFUSED:
-                groups[each.finding.target].append(each)
-        for target, group in groups.items():
-            refusers = {address: each for each in group for address in _refusers(each.finding)}
-            if self._blames_target(target, group, refusers):
-                for address, (caller, finding) in refusers.items():
-                    text = f"It refuses {finding.service} at {caller}: {finding.text}."
-                    page = self._page(address, caller, service=target)
-                    yield Trouble(target, address, Kind.REFUSING, text, page)
+            if not each.caller and cluster.callers[each.service] & timed_out:
+                self._minor.append(each)  # Another call may have used up the inherited time.
                 continue
-            for caller, finding in group:
-                text = f"{target} at {', '.join(finding.addresses)} refuses it: {finding.text}."
-                page = self._page(caller, service=finding.service)
-                yield Trouble(finding.service, caller, Kind.REFUSED, text, page)
-
-    def _blames_target(
-        self, target: str, group: Sequence[_Found], refusers: Mapping[str, _Found]
-    ) -> bool:
-        servers = self._server_counts[target]
-        if not (servers and refusers) or "*" in refusers:
-            return False
-        callers = sum(
-            any(each.target == target for each in digest.dependencies[:])
-            for _, digest in paced(self._servers)
+            name = each.caller or client_name(each.finding.caller or "unknown")
+            row = rows.setdefault((name, each.service), _Row(each.service, Kind.SHORT_TIMEOUT))
+            row.caller = name
+            (row.callers if each.caller else row.own).append(each)
+            below |= cluster.reach(each.service)
+        self._rows += rows.values()
+        self._take(lambda e: e.service in below and expires_within(e, SLOWER_FACTOR, SLOW_S))
+        # The handlers of a calling service pass these errors on.
+        self._take(
+            lambda e: bool(
+                e.finding.timeout_s == 0.0 and _origin_of(e) in below and e.finding.deeper
+            )
         )
-        refused = len({each.address for each in group})
-        return (len(refusers) * callers, len(refusers)) < (refused * servers, refused)
 
-    def _dependency_rows(self, known: Sequence[Trouble]) -> list[Trouble]:
-        """Return the failures that callers have seen, and that nothing else explains."""
-        servers = {row.server for row in known if row.server}
-        services = {row.service for row in known}
-        reporters = {finding.service for _, finding in self._found}
-        rows: dict[tuple[str, str], Trouble] = {}
-        for caller, finding in sorted(self._found, key=lambda each: -each.finding.share):
-            if finding.kind != Kind.DEPENDENCY or (finding.deeper and finding.target in reporters):
+    def _group_refusals(self) -> None:
+        """List refused calls under the callers, unless the servers stand out."""
+        refusals = self._take(lambda each: each.finding.kind in (Kind.REFUSED, Kind.REFUSING))
+        for service, group in _by(refusals, lambda each: each.service).items():
+            own, callers = [e for e in group if not e.caller], [e for e in group if e.caller]
+            if not callers or self._servers_stand_out(service, callers):
+                self._rows.append(_Row(service, Kind.REFUSING, own, callers))
                 continue
-            service = finding.deeper.rpartition(".")[0] or finding.target
-            text = f"Seen by {finding.service} at {caller}: {finding.text}."
-            for address in [""] if finding.deeper else finding.addresses[:] or [""]:
-                is_listed = address in self._by_address
-                if address not in servers if is_listed else service not in services:
-                    page = self._page(caller, service=finding.service)
-                    row = Trouble(service, address, Kind.DEPENDENCY, text, page)
-                    rows.setdefault((service, address), row)
-        return list(rows.values())
+            for name, alike in _by(callers, lambda each: each.caller).items():
+                self._rows.append(_Row(service, Kind.REFUSED, [], alike, name))
+        for host, own in _by(
+            self._cluster.refused_by_centers(), lambda e: e.finding.caller
+        ).items():
+            text = "The centers refuse it."
+            self._rows.append(_Row("", Kind.REFUSED, own, [], client_name(host or "unknown"), text))
 
-    def _slow_rows(self) -> Iterator[Trouble]:
-        """Yield the servers at which a method is far slower than before, or than at the others."""
-        slow = [(e.address, each) for e, digest in paced(self._servers) for each in digest.slow[:]]
-        usual = self._usual_speeds({(each.service, each.method) for _, each in slow})
-        named = set()
-        for address, speed in slow:
-            text = _why_slow(speed, usual[speed.service, speed.method])
-            if text and (speed.service, address) not in named:
-                named.add((speed.service, address))
-                page = self._page(address, service=speed.service)
-                yield Trouble(speed.service, address, Kind.SLOW, text, page)
+    def _servers_stand_out(self, service: str, callers: Sequence[Seen]) -> bool:
+        """Return True if only some servers refuse, only new ones do, or they refuse all callers."""
+        cluster = self._cluster
+        refusers = {address for each in callers for address in each.finding.addresses}
+        if not cluster.servers.get(service) or len(refusers) >= ADDRESSES_MAX:
+            return False
+        names = {each.caller for each in callers}
+        if len(names) > 1 and names >= cluster.callers[service]:
+            return True
+        if len(refusers) < len(cluster.servers[service]):
+            count = sum(each.finding.count or 3 * len(refusers) for each in callers)
+            # Few refusals reach only some servers by chance.
+            return count >= 3 * len(refusers) and max(e.finding.share for e in callers) < 0.9
+        starts = shortly_before(cluster.changes_of(service), since_of(callers))
+        started_s = max((e.age_s for e in starts if e.who in refusers), default=0.0)
+        return 0.0 < 2.0 * started_s < min(each.digest.uptime_s for each in callers)
 
-    def _usual_speeds(self, methods: set[tuple[str, str]]) -> Mapping[tuple[str, str], float]:
-        """Return the time within which the quicker half of the servers ends most calls of each."""
-        bounds_s: dict[tuple[str, str], list[float]] = {each: [] for each in methods}
-        for _, digest in paced(self._servers if methods else ()):
-            for each in digest.quick[:] + digest.slow[:]:
-                # A few quick calls prove nothing about a method whose durations vary.
-                is_known = each.earlier_below_s or each.calls >= USUAL_CALLS_MIN
-                if is_known and (found := bounds_s.get((each.service, each.method))) is not None:
-                    found.append(max(each.most_below_s or inf, each.earlier_below_s))
-        return {
-            name: median(sorted(each)[: (len(each) + 1) // 2] or [inf])
-            for name, each in bounds_s.items()
+    # -- what is listed under a service ---------------------------------------------------
+
+    def _group_service(
+        self, service: str, own: list[Seen], callers: list[Seen], late: set[str]
+    ) -> None:
+        """Make rows of a service's failures, its late calls, and what only its callers see."""
+        own = own + self._minor_like(service, own, callers)
+        rows = []
+        if failing := [each for each in own if not each.is_late]:
+            rows.append(_Row(service, Kind.FAILING, failing))
+        is_above_late = self._cluster.is_above(service, late)
+        if waiting := [each for each in own if each.is_late]:
+            row = _Row(service, self._kind_of_late(service, waiting), waiting)
+            waits_here = any(each.finding.place and not each.finding.deeper for each in waiting)
+            is_queue = all(each.finding.cause == Cause.WAITING for each in waiting)
+            if row.kind != Kind.SLOW or not is_above_late or (waits_here and not is_queue):
+                rows.append(row)
+        earlier = [row for row in self._rows if row.service == service]
+        self._rows += rows
+        unexplained = []
+        for each in callers:
+            found = next((row for row in rows + earlier if _explains(row, each)), None)
+            if found is None and not (each.is_late and is_above_late):
+                unexplained.append(each)
+            elif found is not None and each.service == service and not found.caller:
+                found.callers.append(each)
+        if unexplained:
+            is_slow = all(each.finding.cause == Cause.SLOW for each in unexplained)
+            direct = [each for each in unexplained if each.service == service] or unexplained
+            self._rows.append(_Row(service, Kind.SLOW if is_slow else Kind.DEPENDENCY, [], direct))
+
+    def _minor_like(self, service: str, own: list[Seen], callers: list[Seen]) -> list[Seen]:
+        """Return the minor findings that other servers or the callers confirm."""
+        found = []
+        minor = (e for e in self._minor if e.service == service and not e.caller)
+        for cause, alike in _by(minor, lambda each: each.finding.cause).items():
+            statuses = {each.finding.status for each in alike}
+            seen = max(
+                (e.finding.count for e in callers if e.finding.status in statuses), default=0
+            )
+            is_confirmed = 0 < seen <= 2 * sum(each.finding.count for each in alike)
+            is_own = alike[0].finding.kind not in (Kind.NESTED, Kind.REFUSING)
+            if is_own and (is_confirmed or any(each.finding.cause == cause for each in own)):
+                peers = [each for each in own + alike if each.finding.cause == cause]
+                least = max(each.finding.share for each in peers) / _STANDS_OUT
+                found += [each for each in alike if each.finding.share >= least]
+        return found
+
+    def _kind_of_late(self, service: str, own: Sequence[Seen]) -> Kind:
+        kinds = {each.finding.kind for each in own}
+        if any(each.finding.cause == Cause.WAITING for each in own):
+            changes = shortly_before(self._cluster.changes_of(service), since_of(own))
+            if sum(self._cluster.effect_on_capacity(each) for each in changes) < 0:
+                kinds.add(Kind.OVERLOADED)
+        return next((each for each in _LATE if each in kinds), Kind.SLOW)
+
+    # -- the text -------------------------------------------------------------------------
+
+    def _written(self, row: _Row) -> Trouble:
+        cluster, seen = self._cluster, row.own + row.callers
+        servers = cluster.servers.get(row.service, ())
+        changes = [*cluster.changes_of(row.service), *cluster.starts_of(row.callers)]
+        if row.kind in _LOSSES:
+            changes = [each for each in changes if each.who not in row.addresses]
+        sentences = [row.text, describe(row.own, row.callers, len(servers), changes)]
+        if row.caller and row.service:
+            sentences.insert(0, f"It calls {row.service}.")
+        elif row.kind == Kind.DEPENDENCY and row.service not in cluster.services:
+            sentences.insert(0, "No server of this cluster offers it.")
+        if row.kind in _LOSSES:
+            sentences.insert(
+                1, f"{counted(cluster.services[row.service], 'server is', 'servers are')} up."
+            )
+        called = {*row.addresses} or {each.address for each in row.own}
+        called = called or {
+            a for e in row.callers if not e.finding.deeper for a in e.finding.addresses
         }
+        addresses = {each.address for each in row.callers} if row.caller else called
+        known = [cluster.by_address[each] for each in addresses if each in cluster.by_address]
+        is_canary = known and all(share_of(each.entry.tags) for each in known)
+        pages = [*sorted(addresses), *sorted(called), *(each.address for each in seen)]
+        return Trouble(
+            row.caller or row.service,
+            addresses.pop() if len(addresses) == 1 else "",
+            f"{row.kind} (canary)" if is_canary else row.kind,
+            " ".join(filter(None, sentences)),
+            self._page(row, pages),
+        )
 
-    def _troubled_below(self, service: str, troubled: set[str]) -> str:
-        """Return a troubled service that this one depends on, and that does not depend on it."""
-        if len(troubled) < 2 or len(troubled) > ROWS_MAX:  # so many rows are beyond ranking
-            return ""
-        below = sorted(self._reached_from(service) & troubled)
-        return next((each for each in below if service not in self._reached_from(each)), "")
-
-    def _reached_from(self, service: str) -> set[str]:
-        reached = {service}
-        waiting = [service]
-        while waiting:
-            new = self._callees.get(waiting.pop(), set()) - reached
-            reached |= new
-            waiting += new
-        return reached
-
-
-def _refusers(finding: Finding) -> list[str]:
-    """Return the servers that refuse calls; "*" if they are too many to be listed."""
-    return ["*"] if len(finding.addresses) >= ADDRESSES_MAX else finding.addresses[:]
+    def _page(self, row: _Row, addresses: Sequence[str]) -> str:
+        """Return the /rpcz of the first server that a browser can reach, or the service's page."""
+        for address in () if row.text else addresses:
+            if address in self._cluster.by_address and not address.startswith(UNIX_PREFIX):
+                return f"//{address}/rpcz"
+        return service_url(row.service) if row.service in self._cluster.services else "cluster"
 
 
-def _why_slow(speed: MethodSpeed, usual_s: float) -> str:
-    """Return how a method is slow, or an empty text. Calls that are always long are not."""
-    takes = f"Most calls of {speed.service}.{speed.method} take over {_ms(speed.most_above_s)} here"
-    if speed.most_above_s >= _SLOWER_FACTOR * usual_s:
-        return f"{takes}, and under {_ms(usual_s)} at other servers."
-    if speed.most_above_s >= _SLOWER_FACTOR * speed.earlier_below_s > 0.0:
-        return f"{takes}; they used to take under {_ms(speed.earlier_below_s)}."
-    return ""
+def _by(seen: Iterable[Seen], key_of: Callable[[Seen], Key]) -> dict[Key, list[Seen]]:
+    groups: dict[Key, list[Seen]] = {}
+    for each in seen:
+        groups.setdefault(key_of(each), []).append(each)
+    return groups
 
 
-def _ms(seconds: float) -> str:
-    return f"{round(seconds * 1000.0, 2):g} ms"
+def _origin_of(seen: Seen) -> str:
+    """Return the deepest service that the errors of a caller's finding name."""
+    return seen.finding.deeper.rpartition(".")[0] or seen.service
 
 
-def _bounded(rows: Sequence[Trouble]) -> list[Trouble]:
-    """Return the rows with a few servers of each service and kind, and a row for the rest."""
-    totals = Counter((row.service, row.kind) for row in rows)
-    seen = Counter[tuple[str, str]]()
-    kept = []
-    for row in rows:
-        key = row.service, row.kind
-        seen[key] += 1
-        if seen[key] <= SERVERS_NAMED_MAX:
-            kept.append(row)
-        elif seen[key] == SERVERS_NAMED_MAX + 1:
-            text = f"The same holds for {totals[key] - SERVERS_NAMED_MAX} more of its servers."
-            kept.append(Trouble(row.service, "", row.kind, text, service_url(row.service)))
-    if len(kept) <= ROWS_MAX:
-        return kept
-    text = f"{len(kept) - ROWS_MAX + 1} more rows are left out."
-    return [*kept[: ROWS_MAX - 1], Trouble("", "", "", text, "cluster")]
+def _explains(row: _Row, seen: Seen) -> bool:
+    """Return True if a row describes the calls of a caller's finding about its service."""
+    if row.kind in _LOSSES:
+        return bool(seen.finding.deeper) or {*row.addresses} >= {*seen.finding.addresses}
+    if row.caller:  # Its handlers pass the errors on.
+        return bool(seen.finding.deeper) or seen.caller == row.caller
+    if row.kind == Kind.FAILING:
+        return seen.finding.cause != Cause.SLOW or bool(row.own[0].finding.mean_s > SLOW_S)
+    return True

@@ -8,7 +8,7 @@ from functools import lru_cache
 
 from center.core.messages import Report
 from center.core.record import Stamp, dotted, exceeds
-from center.serving.dials import host_of, same_host
+from center.serving.dials import same_host
 from libevrpc import RpcError, ServerController, StatusCode
 from libevrpc.balancing.tags import withheld_services
 from libevrpc.clock import monotonic_s
@@ -19,6 +19,7 @@ from libevrpc.config.derived import tls_mode
 from libevrpc.config.patterns import ANY, SIMILARITY_MIN, patterns_of_service, read_rules
 from libevrpc.config.spelling import closest, nearest
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import host_of
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.throttle import Throttle
 

@@ -17,7 +17,7 @@ from typing import Any
 from center.core.events import DialOutcome, DialResult
 from center.lookup import Names
 from libevrpc.errors import ConfigError
-from libevrpc.net.addresses import Endpoint, parse_endpoint
+from libevrpc.net.addresses import Endpoint, host_of, parse_endpoint
 from libevrpc.observe.failures import get_logger
 from libevrpc.system import system
 
@@ -124,11 +124,6 @@ def _socket_address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
     kind, flags = socket.SOCK_STREAM, socket.AI_NUMERICHOST
     family, _, _, _, address = socket.getaddrinfo(host, port, type=kind, flags=flags)[0]
     return family, address
-
-
-def host_of(address: str) -> str:
-    """Return the host in host:port."""
-    return address.rpartition(":")[0].strip("[]")
 
 
 def same_host(one: str, other: str) -> bool:

@@ -113,6 +113,7 @@ class CenterService:
         self._polls = polls
         self._node = node
         self._clock = clock
+        self._client_digests = figures.clients
         self._access = Access(settings.register, clock())
         self._reports = Reports(node, figures, self._access, clock, settings.expiry_s)
 
@@ -165,6 +166,9 @@ class CenterService:
             text = f"a service's name has at most {TEXT_CHARS_MAX} characters"
             raise RpcError(StatusCode.INVALID_ARGUMENT, f"{text}, not {len(request.service)}")
         self._node.give_way()
+        if digest := request.digest:
+            client = controller.peer, request.client_id, controller.identity
+            self._client_digests.keep(*client, digest)
         snapshot = self._snapshot()
         held = (request.epoch, request.version)
         if snapshot.map is not None and snapshot.cluster_id != request.cluster_id:

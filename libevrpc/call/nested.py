@@ -7,13 +7,12 @@ import threading
 from typing import NamedTuple
 
 from libevrpc.errors import DECLARED_FIELD, RpcError, StatusCode
+from libevrpc.observe.failure_counts import Cause, Failure, FailureCounts
 from libevrpc.observe.metrics import Histogram
 
-TARGETS_MAX = 64
-"""The services that one service's calls are counted for. Further ones share the name `OTHERS`."""
-OTHERS = "(others)"
-_FAILURES_MAX = 64
-"""Kinds of failures of one dependency. A further kind replaces the one that is longest past."""
+TARGETS_MAX = 512
+"""The methods that one caller's calls are counted for. Further ones share the label `OTHERS`."""
+OTHERS = "(others).(others)"
 _REFUSAL_CODES = StatusCode.INVALID_ARGUMENT, StatusCode.UNAUTHENTICATED, StatusCode.UNIMPLEMENTED
 _IDENTITY_REFUSALS = {
     StatusCode.PERMISSION_DENIED: re.compile(r" may not call \S+$"),
@@ -57,7 +56,7 @@ def is_refusal(error: RpcError) -> bool:
     """Return True if a server has refused a call's arguments, token or method name."""
     if DECLARED_FIELD in error.details:
         return False
-    return error.code in _REFUSAL_CODES or _refuses_identity(error)
+    return error.code in _REFUSAL_CODES or refuses_identity(error)
 
 
 def is_unexpected_refusal(error: RpcError) -> bool:
@@ -66,39 +65,30 @@ def is_unexpected_refusal(error: RpcError) -> bool:
     A handler may well catch any other refusal in its normal work.
     """
     is_missing = error.code is StatusCode.UNIMPLEMENTED and not error._hop_.address
-    return is_missing or _refuses_identity(error)
+    return is_missing or refuses_identity(error)
 
 
-def _refuses_identity(error: RpcError) -> bool:
+def refuses_identity(error: RpcError) -> bool:
+    """Return True if a server has refused a caller's token, or by its access rules."""
     pattern = _IDENTITY_REFUSALS.get(error.code)
     return pattern is not None and pattern.search(str(error.text)) is not None
 
 
-class Failure(NamedTuple):
-    """A kind of failure of nested calls; `deeper` is as in `Hop`."""
-
-    address: str
-    code: StatusCode
-    is_refusal: bool
-    deeper: str
-
-
 class Dependency:
-    """Counts the calls of one service's handlers to another service. Thread-safe.
+    """Counts the calls that one service's handlers, or a client, make of one method. Thread-safe.
 
     Attributes:
         latency: of the calls that have ended, whatever their outcome.
         untimed: the one-way calls and streams that have ended. Their durations would mislead.
-        errors: the calls that `add_failure` was called for.
     """
 
-    __slots__ = ("_failures", "_lock", "errors", "latency", "untimed")
+    __slots__ = ("_failures", "_lock", "latency", "method", "service", "untimed")
 
-    def __init__(self) -> None:
+    def __init__(self, label: str, failures: FailureCounts) -> None:
+        self.service, _, self.method = label.rpartition(".")
         self.latency = Histogram()
         self.untimed = 0
-        self.errors = 0
-        self._failures: dict[Failure, int] = {}
+        self._failures = failures
         self._lock = threading.Lock()
 
     def add_untimed(self) -> None:
@@ -106,29 +96,23 @@ class Dependency:
         with self._lock:
             self.untimed += 1
 
-    def add_failure(self, hop: Hop, code: StatusCode, is_refused: bool) -> None:
-        """Count a call that has failed."""
-        kind = Failure(hop.address, code, is_refused and bool(hop.address), hop.deeper)
-        with self._lock:
-            self.errors += 1
-            self._failures[kind] = self._failures.pop(kind, 0) + 1
-            if len(self._failures) > _FAILURES_MAX:
-                del self._failures[next(iter(self._failures))]
-
-    def failures(self) -> dict[Failure, int]:
-        """Return how often each kind of failure has occurred."""
-        with self._lock:
-            return self._failures.copy()
+    def add_failure(self, hop: Hop, cause: Cause, code: StatusCode, timeout_s: float = 0.0) -> None:
+        """Count a call that has failed; see `Failure`."""
+        is_error = cause not in (Cause.MISFIT, Cause.MISTAKE)
+        kind = self.service, self.method, cause, code.name, is_error
+        self._failures.add(Failure(*kind, "", hop.address, hop.deeper, timeout_s))
 
 
 class Dependencies(dict[str, Dependency]):
-    """The dependencies of one service, by the called service. Thread-safe."""
+    """The dependencies of one service or client, by the label of the called method. Thread-safe."""
 
     def __init__(self) -> None:
+        self.failures = FailureCounts()
         self._lock = threading.Lock()
 
-    def __missing__(self, target: str) -> Dependency:
+    def __missing__(self, label: str) -> Dependency:
         with self._lock:
-            if target in self:  # Another thread has added it, perhaps as the last one that fits.
-                return self[target]
-            return self.setdefault(target if len(self) < TARGETS_MAX else OTHERS, Dependency())
+            if label in self:  # Another thread has added it, perhaps as the last one that fits.
+                return self[label]
+            label = label if len(self) < TARGETS_MAX else OTHERS
+            return self.setdefault(label, Dependency(label, self.failures))

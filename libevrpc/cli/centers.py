@@ -80,17 +80,18 @@ def ask_others(
     return answers
 
 
-def ask_trouble(addresses: Iterable[str], given: argparse.Namespace) -> list[dict[str, str]] | None:
+def ask_trouble(
+    addresses: Iterable[str], given: argparse.Namespace
+) -> center_pb2.TroubleResponse | None:
     """Return the trouble by the first of these centers that knows it; those of 0.3.0 do not."""
     scheme = "http" if registry_tls_mode(client_settings(given)) == "off" else "https"
     for address in addresses:
         with suppress(RpcError), _open_center(address, given, given.timeout) as client:
-            answer = client.stub(_TROUBLE).Trouble(center_pb2.TroubleRequest())
-            return [
-                {name: getattr(row, name) for name in ("service", "server", "kind", "text")}
-                | {"page": urljoin(f"{scheme}://{address}/", row.page)}
-                for row in answer.rows
-            ]
+            ask = client.stub(_TROUBLE).Trouble
+            answer: center_pb2.TroubleResponse = ask(center_pb2.TroubleRequest())
+            for row in answer.rows:
+                row.page = urljoin(f"{scheme}://{address}/", row.page)
+            return answer
     return None
 
 

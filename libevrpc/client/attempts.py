@@ -49,6 +49,7 @@ from libevrpc.encoding.compress import compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.observe.call_log import ClientCallLog
+from libevrpc.observe.failure_counts import Cause, cause_of_answer
 from libevrpc.protocols.engine import NOT_SERVED_MARK, RequestExtras
 from libevrpc.protocols.events import IdleProcess, Reply
 from libevrpc.protocols.prpc.extensions import MOVED_FIELD, read_idle
@@ -505,7 +506,7 @@ class Attempts:
             if self._log is not None:
                 self._log.on_no_reply("")
             if options.dependency is not None:
-                self._count_nested(options.dependency, now_s)
+                self._count_end(options.dependency, now_s)
             return None
         try:
             if parse_error is not None:
@@ -522,7 +523,7 @@ class Attempts:
         if options.controller is not None or options.settings.intercepted:
             self._note_end(reply, now_s)
         if options.dependency is not None:
-            self._count_nested(options.dependency, now_s)
+            self._count_end(options.dependency, now_s)
         if self._log is not None:
             sized = isinstance(payload, bytes)  # TinyRPC's payloads have no length
             self._log.on_reply(len(payload) + len(reply.attachment) if sized else None)
@@ -542,15 +543,15 @@ class Attempts:
             spec.service, spec.method, address, self.started_s, error.origin, is_trouble
         )
         if options.dependency is not None:
-            self._count_nested(options.dependency, now_s)
+            self._count_end(options.dependency, now_s)
             self._count_failure(options.dependency, error, now_s)
         if self._log is not None:
             self._log.on_reply(error)
         self._note_end(error, now_s)
         return error
 
-    def _count_nested(self, dependency: Dependency, now_s: float) -> None:
-        """Count the end of a handler's call."""
+    def _count_end(self, dependency: Dependency, now_s: float) -> None:
+        """Count the end of a call."""
         options = self.options
         if options.awaited is not None:
             options.awaited.pop(options, None)
@@ -560,20 +561,27 @@ class Attempts:
             dependency.latency.add(now_s - self.started_s)
 
     def _count_failure(self, dependency: Dependency, error: RpcError, now_s: float) -> None:
-        """Count a handler's failed call as an error if that needs an operator's attention."""
-        code = error.code
-        scope = self.options.scope
-        is_refused = is_unexpected_refusal(error)
-        if self.stream is not None and self.stream.connected and not is_refused:
-            counts = code in _STREAM_FAULTS
+        """Count a failed call by its cause, unless it is an ordinary end."""
+        options, hop = self.options, error._hop_
+        served = None if options.scope is None else options.scope.call
+        cause: Cause | None = Cause.NESTED if hop.deeper else Cause.ERROR
+        if is_unexpected_refusal(error):
+            cause = Cause.REFUSED if hop.address and not hop.deeper else cause
+        elif self.stream is not None and self.stream.connected:
+            cause = cause if error.code in _STREAM_FAULTS else None
         elif self._is_expiry(error, now_s):
-            code = StatusCode.DEADLINE_EXCEEDED
-            served = scope.call if scope is not None and self.options.own_timeout_s else None
-            counts = served is None or error._hop_.had_time(served.arrived_s, served.deadline_s)
-        else:  # `Escapes` counts the other refusals, unless the handler expects them
-            counts = is_refused or is_fault(error)
-        if counts:
-            dependency.add_failure(error._hop_, code, is_refused)
+            outer = served if options.own_timeout_s else None  # whose deadline it has inherited
+            if outer is None or hop.had_time(outer.arrived_s, outer.deadline_s):
+                code = StatusCode.DEADLINE_EXCEEDED
+                dependency.add_failure(hop, Cause.DEADLINE, code, max(0.001, options.timeout_s))
+            cause = None
+        elif options.router.closed or (error.code is StatusCode.CANCELLED and options.scope):
+            cause = None  # The program ends, or the handler's caller has left.
+        elif not is_fault(error):
+            cause = cause_of_answer(error)
+        if cause is not None:
+            dependency.add_failure(hop, cause, error.code)
+        options.router.on_calls()
 
     def _note_end(self, outcome: Reply | RpcError, now_s: float) -> None:
         options = self.options

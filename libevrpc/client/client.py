@@ -57,7 +57,13 @@ from libevrpc.protocols.events import (
     UNARY,
     MessageLimits,
 )
-from libevrpc.registry.base import ChoosingResolver, Resolver, open_resolver, require_adapter
+from libevrpc.registry.base import (
+    ChoosingResolver,
+    ReportingResolver,
+    Resolver,
+    open_resolver,
+    require_adapter,
+)
 from libevrpc.registry.targets import Target, parse_target
 
 if TYPE_CHECKING:
@@ -397,6 +403,9 @@ class ClientBase:
                 self._resources = resources
             resolver = open_resolver(self._target, self._lookup_name(service), self.settings)
             router = self._make_router(service, resources.loop, resolver)
+            if hasattr(resolver, "on_calls"):
+                reporting = cast(ReportingResolver, resolver)
+                router.calls, router.on_calls = reporting.calls, reporting.on_calls
             resolver = self._refined_(resolver, resources.loop)
             resources.add(router, resolver)
             router.registry_error = resolver.error_state

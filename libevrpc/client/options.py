@@ -100,8 +100,8 @@ class CallOptions:
         on_headers: gets the initial metadata of a call without a stream, if the spec reports it.
         waits_for: the call is sent only once this is ready, and stays while no server takes it.
         in_broadcast: it is one of the calls of a broadcast.
-        dependency: counts the call, if a handler makes it.
-        awaited: has the call until its end, if that handler may wait for it; see `CallScope`.
+        dependency: counts the call, if a handler makes it or a center has listed its servers.
+        awaited: has the call until its end, if a handler may wait for it; see `CallScope`.
     """
 
     spec: MethodSpec
@@ -134,6 +134,8 @@ class CallOptions:
         options = cls(spec, router, settings, spec.idempotent, hedged)
         options.set_timeout(timeout_s)
         options.choose_path()
+        if router.calls is not None:
+            options.dependency = router.calls[spec.label]
         return options
 
     @accelerated
@@ -148,6 +150,7 @@ class CallOptions:
             self.timeout_s,
             self.timeout_ms,
             self.needs_attempts,
+            dependency=self.dependency,
         )
 
     def choose_path(self) -> None:
@@ -253,7 +256,7 @@ def inherit(options: CallOptions, scope: CallScope, oneway: bool) -> None:
     """Link a call to the one that the calling handler serves; add its metadata and deadline."""
     if (served := scope.call) is None:
         return
-    options.dependency = served.entry.dependencies[options.spec.service]
+    options.dependency = served.entry.dependencies[options.spec.label]
     settings = options.settings
     deadline_s, fields = scope.inherited()
     if fields and (passed := {n: fields[n] for n in settings.pass_metadata if n in fields}):

@@ -15,6 +15,7 @@ from libevrpc.balancing.hangs import HangDetector
 from libevrpc.balancing.outliers import FAILED
 from libevrpc.balancing.pool import Exclusions
 from libevrpc.balancing.retry import RetryBudget
+from libevrpc.call.nested import Dependencies
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import Recall
 from libevrpc.channel.pending import ClientCall
@@ -132,6 +133,8 @@ class Router(RouterCore):
         lost_oneway: for the log of one-way calls that could not be sent.
         registry_error: returns why the registry has no endpoint; None: it reports no error.
         refresh: asks the registry for a new list.
+        calls: counts the calls outside of handlers, if the registry takes reports of them.
+        on_calls: called when calls fail, and at most once a second when they begin.
         retries_max: how often a call may be tried again.
         moves_calls: a call that waits may go to an idle process, whatever the balancer has chosen.
         redirects: a server lacks a service or method, so calls use `pick_for` instead of `pick`.
@@ -165,6 +168,8 @@ class Router(RouterCore):
         self.retries_max = retries_max
         self.registry_error: Callable[[], RpcError | None] = _do_nothing
         self.refresh: Callable[[], object] = _do_nothing
+        self.calls: Dependencies | None = None
+        self.on_calls: Callable[[], object] = _do_nothing
         self._service = service
         self._balancer = balancer
         self._budget = budget
@@ -356,6 +361,7 @@ class Router(RouterCore):
         with self._lock:
             self._budget.called(self.credited_s, calls)
             self.credited_s = now_s
+        self.on_calls()
 
     def pick_only(self, endpoint: Endpoint, now_s: float) -> tuple[Endpoint, Channel]:
         """Count a call as started on `endpoint` and return its channel.
@@ -538,6 +544,7 @@ class Router(RouterCore):
             self._cached = False
             self.registry_error = _do_nothing
             self.refresh = _do_nothing
+            self.on_calls = _do_nothing
             self.has_endpoints.set()  # ends the wait of calls, which then find `closed`
             self.registry_answered.set()
             self.connect_ended.set()

@@ -346,6 +346,11 @@ class MapCache:
             self._pull_due_s = min(self._pull_due_s, self._pulled_s + REFRESH_MIN_S)
         return self.tick(now_s)
 
+    def pull_soon(self, now_s: float) -> None:
+        """Have the next `tick` pull, for the sake of the client's report, unless centers fail."""
+        if not self._round and self.reached:
+            self._pull_due_s = now_s
+
     def dialled(self, accepted: bool, now_s: float) -> list[CacheAction]:
         """Take the result of a `DialServers`; if no server accepted, ask all centers at once."""
         self._dialling = False

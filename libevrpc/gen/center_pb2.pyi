@@ -102,7 +102,7 @@ class ReportRequest(_message.Message):
     def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ..., span_s: _Optional[float] = ..., successes: _Optional[int] = ..., errors: _Optional[int] = ..., faults: _Optional[int] = ..., waiting: _Optional[int] = ..., recent_calls: _Optional[_Iterable[int]] = ..., unfinished: _Optional[int] = ..., digest: _Optional[bytes] = ..., slot_loads: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Digest(_message.Message):
-    __slots__ = ("span_s", "faults", "dependencies", "findings", "slow", "quick")
+    __slots__ = ("span_s", "faults", "dependencies", "findings", "slow", "quick", "minor", "uptime_s", "change", "change_age_s", "program", "left_out")
     class FaultsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -116,13 +116,25 @@ class Digest(_message.Message):
     FINDINGS_FIELD_NUMBER: _ClassVar[int]
     SLOW_FIELD_NUMBER: _ClassVar[int]
     QUICK_FIELD_NUMBER: _ClassVar[int]
+    MINOR_FIELD_NUMBER: _ClassVar[int]
+    UPTIME_S_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_AGE_S_FIELD_NUMBER: _ClassVar[int]
+    PROGRAM_FIELD_NUMBER: _ClassVar[int]
+    LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
     span_s: float
     faults: _containers.ScalarMap[str, int]
     dependencies: _containers.RepeatedCompositeFieldContainer[DependencyFigures]
     findings: _containers.RepeatedCompositeFieldContainer[Finding]
     slow: _containers.RepeatedCompositeFieldContainer[MethodSpeed]
     quick: _containers.RepeatedCompositeFieldContainer[MethodSpeed]
-    def __init__(self, span_s: _Optional[float] = ..., faults: _Optional[_Mapping[str, int]] = ..., dependencies: _Optional[_Iterable[_Union[DependencyFigures, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., slow: _Optional[_Iterable[_Union[MethodSpeed, _Mapping]]] = ..., quick: _Optional[_Iterable[_Union[MethodSpeed, _Mapping]]] = ...) -> None: ...
+    minor: _containers.RepeatedCompositeFieldContainer[Finding]
+    uptime_s: float
+    change: str
+    change_age_s: float
+    program: str
+    left_out: int
+    def __init__(self, span_s: _Optional[float] = ..., faults: _Optional[_Mapping[str, int]] = ..., dependencies: _Optional[_Iterable[_Union[DependencyFigures, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., slow: _Optional[_Iterable[_Union[MethodSpeed, _Mapping]]] = ..., quick: _Optional[_Iterable[_Union[MethodSpeed, _Mapping]]] = ..., minor: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., uptime_s: _Optional[float] = ..., change: _Optional[str] = ..., change_age_s: _Optional[float] = ..., program: _Optional[str] = ..., left_out: _Optional[int] = ...) -> None: ...
 
 class DependencyFigures(_message.Message):
     __slots__ = ("service", "target", "calls", "errors", "timed", "sum_s")
@@ -141,7 +153,7 @@ class DependencyFigures(_message.Message):
     def __init__(self, service: _Optional[str] = ..., target: _Optional[str] = ..., calls: _Optional[int] = ..., errors: _Optional[int] = ..., timed: _Optional[int] = ..., sum_s: _Optional[float] = ...) -> None: ...
 
 class Finding(_message.Message):
-    __slots__ = ("kind", "service", "text", "share", "target", "addresses", "deeper")
+    __slots__ = ("kind", "service", "text", "share", "target", "addresses", "deeper", "cause", "count", "calls", "since_s", "quiet_s", "methods", "status", "detail", "caller", "timeout_s", "over_s", "place", "rate", "rate_before", "mean_s", "mean_before_s", "rate_has_risen", "usual_s")
     KIND_FIELD_NUMBER: _ClassVar[int]
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -149,6 +161,24 @@ class Finding(_message.Message):
     TARGET_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     DEEPER_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    CALLS_FIELD_NUMBER: _ClassVar[int]
+    SINCE_S_FIELD_NUMBER: _ClassVar[int]
+    QUIET_S_FIELD_NUMBER: _ClassVar[int]
+    METHODS_FIELD_NUMBER: _ClassVar[int]
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
+    OVER_S_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    RATE_FIELD_NUMBER: _ClassVar[int]
+    RATE_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    MEAN_S_FIELD_NUMBER: _ClassVar[int]
+    MEAN_BEFORE_S_FIELD_NUMBER: _ClassVar[int]
+    RATE_HAS_RISEN_FIELD_NUMBER: _ClassVar[int]
+    USUAL_S_FIELD_NUMBER: _ClassVar[int]
     kind: str
     service: str
     text: str
@@ -156,7 +186,25 @@ class Finding(_message.Message):
     target: str
     addresses: _containers.RepeatedScalarFieldContainer[str]
     deeper: str
-    def __init__(self, kind: _Optional[str] = ..., service: _Optional[str] = ..., text: _Optional[str] = ..., share: _Optional[float] = ..., target: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., deeper: _Optional[str] = ...) -> None: ...
+    cause: str
+    count: int
+    calls: int
+    since_s: float
+    quiet_s: float
+    methods: _containers.RepeatedScalarFieldContainer[str]
+    status: str
+    detail: str
+    caller: str
+    timeout_s: float
+    over_s: float
+    place: str
+    rate: float
+    rate_before: float
+    mean_s: float
+    mean_before_s: float
+    rate_has_risen: bool
+    usual_s: float
+    def __init__(self, kind: _Optional[str] = ..., service: _Optional[str] = ..., text: _Optional[str] = ..., share: _Optional[float] = ..., target: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., deeper: _Optional[str] = ..., cause: _Optional[str] = ..., count: _Optional[int] = ..., calls: _Optional[int] = ..., since_s: _Optional[float] = ..., quiet_s: _Optional[float] = ..., methods: _Optional[_Iterable[str]] = ..., status: _Optional[str] = ..., detail: _Optional[str] = ..., caller: _Optional[str] = ..., timeout_s: _Optional[float] = ..., over_s: _Optional[float] = ..., place: _Optional[str] = ..., rate: _Optional[float] = ..., rate_before: _Optional[float] = ..., mean_s: _Optional[float] = ..., mean_before_s: _Optional[float] = ..., rate_has_risen: _Optional[bool] = ..., usual_s: _Optional[float] = ...) -> None: ...
 
 class MethodSpeed(_message.Message):
     __slots__ = ("service", "method", "calls", "most_above_s", "most_below_s", "earlier_below_s")
@@ -211,7 +259,7 @@ class GoodbyeResponse(_message.Message):
     def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PullRequest(_message.Message):
-    __slots__ = ("client_id", "service", "cluster_id", "epoch", "version", "wait_ms", "revision", "is_owner")
+    __slots__ = ("client_id", "service", "cluster_id", "epoch", "version", "wait_ms", "revision", "is_owner", "digest")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -220,6 +268,7 @@ class PullRequest(_message.Message):
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     IS_OWNER_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     service: str
     cluster_id: str
@@ -228,7 +277,8 @@ class PullRequest(_message.Message):
     wait_ms: int
     revision: int
     is_owner: bool
-    def __init__(self, client_id: _Optional[str] = ..., service: _Optional[str] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., wait_ms: _Optional[int] = ..., revision: _Optional[int] = ..., is_owner: _Optional[bool] = ...) -> None: ...
+    digest: bytes
+    def __init__(self, client_id: _Optional[str] = ..., service: _Optional[str] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., wait_ms: _Optional[int] = ..., revision: _Optional[int] = ..., is_owner: _Optional[bool] = ..., digest: _Optional[bytes] = ...) -> None: ...
 
 class PullResponse(_message.Message):
     __slots__ = ("not_ready", "centers", "map", "stale", "services", "places", "retry_after_ms", "spread_ms", "revision", "patch")
@@ -291,10 +341,14 @@ class TroubleRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class TroubleResponse(_message.Message):
-    __slots__ = ("rows",)
+    __slots__ = ("rows", "stuck", "lost")
     ROWS_FIELD_NUMBER: _ClassVar[int]
+    STUCK_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
     rows: _containers.RepeatedCompositeFieldContainer[TroubleView]
-    def __init__(self, rows: _Optional[_Iterable[_Union[TroubleView, _Mapping]]] = ...) -> None: ...
+    stuck: _containers.RepeatedScalarFieldContainer[str]
+    lost: _containers.RepeatedCompositeFieldContainer[DepartedServer]
+    def __init__(self, rows: _Optional[_Iterable[_Union[TroubleView, _Mapping]]] = ..., stuck: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ...) -> None: ...
 
 class TroubleView(_message.Message):
     __slots__ = ("service", "server", "kind", "text", "page")
@@ -369,13 +423,15 @@ class ServerFigures(_message.Message):
     def __init__(self, cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., host_load: _Optional[float] = ..., load: _Optional[float] = ..., unfinished: _Optional[int] = ...) -> None: ...
 
 class FiguresRequest(_message.Message):
-    __slots__ = ("departed_within_s",)
+    __slots__ = ("departed_within_s", "with_clients")
     DEPARTED_WITHIN_S_FIELD_NUMBER: _ClassVar[int]
+    WITH_CLIENTS_FIELD_NUMBER: _ClassVar[int]
     departed_within_s: float
-    def __init__(self, departed_within_s: _Optional[float] = ...) -> None: ...
+    with_clients: bool
+    def __init__(self, departed_within_s: _Optional[float] = ..., with_clients: _Optional[bool] = ...) -> None: ...
 
 class FiguresResponse(_message.Message):
-    __slots__ = ("addresses", "ages_s", "reports", "departed", "reasons", "sums", "moves")
+    __slots__ = ("addresses", "ages_s", "reports", "departed", "reasons", "sums", "moves", "clients", "refusals")
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     AGES_S_FIELD_NUMBER: _ClassVar[int]
     REPORTS_FIELD_NUMBER: _ClassVar[int]
@@ -383,6 +439,8 @@ class FiguresResponse(_message.Message):
     REASONS_FIELD_NUMBER: _ClassVar[int]
     SUMS_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
+    CLIENTS_FIELD_NUMBER: _ClassVar[int]
+    REFUSALS_FIELD_NUMBER: _ClassVar[int]
     addresses: _containers.RepeatedScalarFieldContainer[str]
     ages_s: _containers.RepeatedScalarFieldContainer[float]
     reports: _containers.RepeatedScalarFieldContainer[bytes]
@@ -390,7 +448,23 @@ class FiguresResponse(_message.Message):
     reasons: WeightReasons
     sums: ServiceSums
     moves: _containers.RepeatedCompositeFieldContainer[SlotMove]
-    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ages_s: _Optional[_Iterable[float]] = ..., reports: _Optional[_Iterable[bytes]] = ..., departed: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ..., reasons: _Optional[_Union[WeightReasons, _Mapping]] = ..., sums: _Optional[_Union[ServiceSums, _Mapping]] = ..., moves: _Optional[_Iterable[_Union[SlotMove, _Mapping]]] = ...) -> None: ...
+    clients: ClientDigests
+    refusals: bytes
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ages_s: _Optional[_Iterable[float]] = ..., reports: _Optional[_Iterable[bytes]] = ..., departed: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ..., reasons: _Optional[_Union[WeightReasons, _Mapping]] = ..., sums: _Optional[_Union[ServiceSums, _Mapping]] = ..., moves: _Optional[_Iterable[_Union[SlotMove, _Mapping]]] = ..., clients: _Optional[_Union[ClientDigests, _Mapping]] = ..., refusals: _Optional[bytes] = ...) -> None: ...
+
+class ClientDigests(_message.Message):
+    __slots__ = ("client_ids", "identities", "ages_s", "digests", "dropped")
+    CLIENT_IDS_FIELD_NUMBER: _ClassVar[int]
+    IDENTITIES_FIELD_NUMBER: _ClassVar[int]
+    AGES_S_FIELD_NUMBER: _ClassVar[int]
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    DROPPED_FIELD_NUMBER: _ClassVar[int]
+    client_ids: _containers.RepeatedScalarFieldContainer[str]
+    identities: _containers.RepeatedScalarFieldContainer[str]
+    ages_s: _containers.RepeatedScalarFieldContainer[float]
+    digests: _containers.RepeatedScalarFieldContainer[bytes]
+    dropped: int
+    def __init__(self, client_ids: _Optional[_Iterable[str]] = ..., identities: _Optional[_Iterable[str]] = ..., ages_s: _Optional[_Iterable[float]] = ..., digests: _Optional[_Iterable[bytes]] = ..., dropped: _Optional[int] = ...) -> None: ...
 
 class SlotMove(_message.Message):
     __slots__ = ("service", "reason", "age_s", "slots", "givers", "takers")

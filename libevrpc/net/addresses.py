@@ -38,6 +38,11 @@ _IPV4 = re.compile(rf"({_OCTET}(?:\.{_OCTET}){{3}}):([1-9][0-9]{{0,4}})")
 _EXAMPLES = "host:port, [v6]:port or unix:///path"
 
 
+def host_of(address: str) -> str:
+    """Return the host in host:port."""
+    return address.rpartition(":")[0].strip("[]")
+
+
 def format_address(host: str, port: int, path: str = "") -> str:
     """Return an address in canonical form, as `parse_endpoint` accepts it. Any thread."""
     if path:

@@ -22,12 +22,13 @@ from libevrpc.config.credentials import Reloading
 from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated
-from libevrpc.net.addresses import Endpoint
+from libevrpc.net.addresses import Endpoint, host_of
 from libevrpc.net.certificates import Chain, chain_of_context, chain_of_file, handshake_in_memory
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.expiry import ExpiryWatch, expiry_metrics, warn_of_expiry
 from libevrpc.net.pieces import slice_of
 from libevrpc.net.switch_interval import Batch, run_batch
+from libevrpc.observe.failure_counts import Cause, Failure, FailureCounts
 from libevrpc.observe.metrics import Metric
 from libevrpc.observe.oneline import one_line
 from libevrpc.observe.throttle import Throttle
@@ -347,6 +348,7 @@ class ServerTls:
         if not self.required and self.context().verify_mode == ssl.CERT_REQUIRED:
             log.warning("tls = optional: clients that use plaintext need no certificate")
         self._warnings: defaultdict[str, Throttle] = defaultdict(Throttle)
+        self.failures = FailureCounts()
 
     @property
     def authenticates(self) -> bool:
@@ -381,7 +383,9 @@ class ServerTls:
         self.expiry.start(loop)
 
     def warn(self, peer: str, cause: str) -> None:
-        """Log a failure, unless its cause was logged recently. OpenSSL has a fixed set of them."""
+        """Count a failure, and log it unless its cause was logged recently. OpenSSL has few."""
+        detail = cause.removeprefix("TLS: ")
+        self.failures.add(Failure("", "", Cause.REFUSED, "TLS", False, detail, host_of(peer)))
         if self._warnings[cause].due(monotonic_s()):
             log.warning("refused peer=%s: %s", peer, cause)
 

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from libevrpc.balancing.backoff import Randomness
     from libevrpc.balancing.balancers import Balancer
     from libevrpc.balancing.breaker import BreakerPolicy
+    from libevrpc.call.nested import Dependencies
     from libevrpc.config.server_settings import ServerSettings
     from libevrpc.registry.announcement import Announcement, LoadSample
 
@@ -117,6 +118,15 @@ class ChoosingResolver(Protocol):
 
     def make_balancer(self, rng: Randomness, policy: BreakerPolicy) -> Balancer:
         """Return the balancer that asks the registry."""
+
+
+class ReportingResolver(Protocol):
+    """The resolver of a registry that takes reports of the client's calls."""
+
+    calls: Dependencies
+
+    def on_calls(self) -> None:
+        """Note that calls have begun or failed. Any thread. Returns at once."""
 
 
 class FixedResolver:

@@ -213,15 +213,10 @@ class Lifecycle:
 
     def _new_digests(self) -> Callable[[], bytes]:
         """Return a function that makes the digest of each report to a center."""
-        from libevrpc.server.monitoring.digest import Digester, read_counts
+        from libevrpc.server.monitoring.digest import ServerDigests
 
-        def digest() -> bytes:
-            hosts = [thread.calls for thread in self._threads.pool]
-            counts = read_counts(hosts, self._policy.dependencies, monotonic_s())
-            return digester.digest(counts, self._threads.watch.look())
-
-        digester = Digester(monotonic_s())
-        return digest
+        standing = self._membership.standing
+        return ServerDigests(self._threads, self._policy.dependencies, standing).make
 
     def serve(self, sockets: Sockets, common: SharedPort | None = None) -> None:
         """Start the threads of this process, and register."""

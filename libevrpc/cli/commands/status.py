@@ -54,6 +54,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         " 3: no center was reached",
     )
     parser.add_argument(
+        "--trouble", action="store_true", help="each row of the trouble list is a problem too"
+    )
+    parser.add_argument(
         "--service",
         action="append",
         default=[],
@@ -163,12 +166,14 @@ def _report(
     problems = problems_of(status, others)
     problems += filter(None, (_service_problem(status, each) for each in _services_in(given)))
     trouble = None
-    if given.json or not given.check:
+    if given.json or given.trouble or not given.check:
         answered = {each.id for each in others}
         addresses = [address, *(each.address for each in status.centers if each.id in answered)]
         trouble = ask_trouble(filter(None, addresses), given)
+    if given.trouble:
+        problems += _trouble_problems(trouble)
     if given.json:
-        known = {} if trouble is None else {"trouble": trouble}
+        known = {} if trouble is None else _trouble_json(trouble)
         print_json({**_to_json(status), "problems": problems, **known})
     elif given.check:
         counts = (
@@ -176,8 +181,32 @@ def _report(
         )
         print_line("; ".join(problems) or f"ok: leader {status.leader}, {counts}")
     else:
-        _show(status, problems, estimated, trouble)
+        _show(status, problems, estimated, trouble or center_pb2.TroubleResponse())
     return ExitStatus.FAILED if given.check and problems else ExitStatus.OK
+
+
+def _trouble_problems(trouble: center_pb2.TroubleResponse | None) -> list[str]:
+    if trouble is None:  # A check must not pass for want of an answer.
+        return ["no center has sent the trouble list"]
+    named = [f"trouble in {_heading(row)}" for row in trouble.rows[:NAMED_MAX]]
+    return named + ["more trouble"] * (len(trouble.rows) > NAMED_MAX)
+
+
+def _heading(row: center_pb2.TroubleView) -> str:
+    where = " at ".join(filter(None, (row.service, row.server)))
+    return where and f"{where}: {row.kind}"
+
+
+def _trouble_json(trouble: center_pb2.TroubleResponse) -> dict[str, Any]:
+    names = "service", "server", "kind", "text", "page"
+    return {
+        "trouble": [{name: getattr(row, name) for name in names} for row in trouble.rows],
+        "stuck": list(trouble.stuck),
+        "lost": [
+            {"address": each.address, "service": each.service, "age_s": round(each.age_s, 3)}
+            for each in trouble.lost
+        ],
+    }
 
 
 def _complete(server: center_pb2.ServerView) -> None:
@@ -342,7 +371,7 @@ def _show(
     status: center_pb2.StatusResponse,
     problems: list[str],
     estimated: set[str],
-    trouble: Sequence[dict[str, str]] | None,
+    trouble: center_pb2.TroubleResponse,
 ) -> None:
     """Print a status as tables for people, without load and age of the servers in `estimated`."""
     leader = f"leader {status.leader}" if status.leader else "no leader"
@@ -360,8 +389,8 @@ def _show(
             f"\ncenter {differing} and this one ignore each other until both have the same"
             " centers_list and list_generation: correct the wrong one and restart its center"
         )
-    if trouble:  # It follows the first line, which scripts may read.
-        _show_trouble(title, trouble)
+    if trouble.rows:  # They follow the first line, which scripts may read.
+        _show_trouble(title, trouble.rows)
         title = counted(len(status.centers), "center")
     values = _to_json(status)
     heads = ("id", "state", "follows", "address", "heard")
@@ -376,11 +405,12 @@ def _show(
         for each, center in zip(values["centers"], status.centers, strict=True)
     ]
     print_table(title, heads, rows)
+    stuck = set(trouble.stuck)
     server_heads = ("address", "state", "load", "weight", "reported", "services", "tags")
     servers = [
         (
             each["address"],
-            each["state"],
+            "STUCK" if each["address"] in stuck else each["state"],
             "-" if each["address"] in estimated else f"{each['load']:.0%}",
             f"{each['weight']:g}" + _shown(each["share_percent"], " (share {:g} %)").strip("-"),
             "-" if each["address"] in estimated else f"{each['age_s']:.1f} s ago",
@@ -392,17 +422,18 @@ def _show(
     print_table(counted(len(servers), "server"), server_heads, servers)
     if servers:
         _show_figures(values["servers"])
+    if lost := [(e.address, "LOST", f"{e.age_s:.0f} s ago", e.service) for e in trouble.lost]:
+        print_table("lost servers", ("address", "state", "when", "service"), lost)
 
 
-def _show_trouble(title: str, trouble: Sequence[dict[str, str]]) -> None:
+def _show_trouble(title: str, trouble: Sequence[center_pb2.TroubleView]) -> None:
     """Print the title and the trouble. A table would cut its sentences and links into pieces."""
     for line in title.splitlines():
         print_line(line)
     for row in trouble:
-        where = " at ".join(filter(None, (row["service"], row["server"])))
-        print_line(f"TROUBLE {where}: {row['kind']}" if where else "TROUBLE")
-        print_line(f"  {row['text']}")
-        print_line(f"  {row['page']}")
+        print_line(f"TROUBLE {_heading(row)}".rstrip())
+        print_line(f"  {row.text}")
+        print_line(f"  {row.page}")
 
 
 def _heard(center: center_pb2.CenterView, status: center_pb2.StatusResponse) -> str:

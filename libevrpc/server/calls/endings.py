@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.hangs import NEARLY_ALL
+from libevrpc.call.nested import refuses_identity
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.net.addresses import host_of
+from libevrpc.observe.failure_counts import Cause, Failure, cause_of_answer
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.engine import Outcome
 from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.calls.history import CallHistory, Cause, Ending, Stages
+from libevrpc.server.calls.history import CallHistory, Ending, Stages
+from libevrpc.server.services.methods import MethodEntry
 
 log = get_logger("libevrpc.server.calls.table")  # Programs may configure the logger by this name.
 
@@ -57,7 +61,7 @@ def count_end(history: CallHistory, call: ServerCall, outcome: Outcome) -> None:
         call.failed = True  # so that a limiter does not take its time for that of a run
     elif isinstance(outcome, Refusal):
         call.failed = True
-        history.add_error("refused", entry, peer, outcome, fault=True, cause=Cause.OVERLOAD)
+        count_refusal(history, entry, peer, call.owner.identities(call), outcome)
     elif isinstance(outcome, Interruption):
         outcome.on_ended()
         reason = call.cancel_error()
@@ -67,8 +71,8 @@ def count_end(history: CallHistory, call: ServerCall, outcome: Outcome) -> None:
             call.hop = call.scope.awaited_hop() or call.hop
             reason.origin = outcome.origin = call.origin
         fault = _ends_in_fault(call, outcome, now_s)
-        cause = _cause_of(call, outcome, stages_s)
-        history.add_error(ending, entry, peer, reason, stages_s, fault=fault, cause=cause)
+        history.add_error(ending, entry, peer, reason, stages_s, fault=fault)
+        _count_failure(history, call, reason, stages_s, fault)
         call.cancel(reason)
         if expired and call.request.oneway and (count := entry.warnings.due(now_s)):
             text = "one-way calls were given up at their deadline method=%s count=%d"
@@ -76,8 +80,8 @@ def count_end(history: CallHistory, call: ServerCall, outcome: Outcome) -> None:
     elif isinstance(outcome, RpcError):
         call.failed = True
         fault = _ends_in_fault(call, outcome, now_s)
-        cause = _cause_of(call, outcome, stages_s)
-        history.add_error("failed", entry, peer, outcome, stages_s, fault=fault, cause=cause)
+        history.add_error("failed", entry, peer, outcome, stages_s, fault=fault)
+        _count_failure(history, call, outcome, stages_s, fault)
     elif now_s - call.arrived_s > call.owner.settings.slow_call_s and not any(entry.streams):
         history.add_slow(entry, peer, stages_s)
 
@@ -91,15 +95,59 @@ def _is_overdue(call: ServerCall, error: RpcError, now_s: float) -> bool:
     )
 
 
-def _cause_of(call: ServerCall, error: RpcError, stages_s: Stages) -> Cause | None:
-    """Return why a call has failed, unless its own handler is why."""
-    if not call.started_s or (call.missed_deadline and stages_s.queue_s > stages_s.run_s):
-        return Cause.OVERLOAD
-    if (hop := call.hop) is None or not hop.is_trouble:
-        return None
+def count_refusal(
+    history: CallHistory, entry: object, peer: str, names: tuple[str, ...], error: RpcError
+) -> None:
+    """Add a request whose method is not called to the history. Its caller has these `names`."""
+    method = entry if isinstance(entry, MethodEntry) else None
+    is_call = not (method and method.internal) and error.errno != Errno.STOPPING
+    fault = is_call and is_fault(error)
+    history.add_error("refused", entry, peer, error, fault=fault)
+    if error.errno == Errno.UNAUTHENTICATED or refuses_identity(error):
+        cause: Cause | None = Cause.REFUSED
+    elif method is None:
+        return
+    elif error.errno == Errno.LIMIT:
+        cause = Cause.WAITING
+    else:
+        cause = Cause.ERROR if fault else cause_of_answer(error)
+    if is_call and cause:
+        name = (method.service, method.method) if method else ("", "")
+        caller = next(iter(names), host_of(peer))
+        history.failures.add(Failure(*name, cause, error.code.name, fault, "", caller))
+
+
+def _count_failure(
+    history: CallHistory, call: ServerCall, error: RpcError, stages_s: Stages, fault: bool
+) -> None:
+    """Count a call that has failed by its cause, unless that is an ordinary end."""
+    entry, status, timeout_s = call.entry, error.code.name, 0.0
+    if fault:
+        cause: Cause | None = _cause_of_fault(call, error, stages_s)
+    elif call.is_forwarded or call.was_postponed or any(entry.streams) or is_fault(error):
+        return
+    else:
+        cause = cause_of_answer(error)
+    # Each restart of a dependency ends some streams.
+    if cause is None or (cause is Cause.NESTED and any(entry.streams)):
+        return
     if call.missed_deadline:
-        return Cause.NESTED if hop.had_time(call.arrived_s, call.deadline_s) else None
-    return Cause.NESTED if error.origin else None
+        status, timeout_s = StatusCode.DEADLINE_EXCEEDED.name, call.deadline_s - call.arrived_s
+    caller = next(iter(call.owner.identities(call)), host_of(call.owner.peer))
+    deeper = call.origin * (cause is Cause.NESTED)
+    kind = entry.service, entry.method, cause, status, fault
+    history.failures.add(Failure(*kind, call.exception, caller, deeper, timeout_s))
+
+
+def _cause_of_fault(call: ServerCall, error: RpcError, stages_s: Stages) -> Cause:
+    """Return why a call has failed whose error counts against the server."""
+    if not call.started_s or (call.missed_deadline and stages_s.queue_s > stages_s.run_s):
+        return Cause.WAITING
+    hop = call.hop if call.hop is not None and call.hop.is_trouble else None
+    if call.missed_deadline:
+        is_nested = hop is not None and hop.had_time(call.arrived_s, call.deadline_s)
+        return Cause.NESTED if is_nested else Cause.DEADLINE
+    return Cause.NESTED if hop is not None and error.origin else Cause.ERROR
 
 
 def _ends_in_fault(call: ServerCall, error: RpcError, now_s: float) -> bool:

@@ -10,6 +10,7 @@ from libevrpc.call.nested import Hop, is_refusal, is_unexpected_refusal
 from libevrpc.clock import monotonic_s
 from libevrpc.compat import Rule
 from libevrpc.errors import DECLARED_FIELD, ORIGIN_FIELD, RpcError, StatusCode
+from libevrpc.observe.failure_counts import Cause
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.throttle import KeyedThrottle
 from libevrpc.server.services.methods import MethodEntry
@@ -64,7 +65,8 @@ class Escapes:
         if not is_refusal(error):
             return error
         if not is_unexpected_refusal(error):  # It counts only now that it is not caught.
-            entry.dependencies[hop.service].add_failure(hop, error.code, is_refused=True)
+            cause = Cause.NESTED if hop.deeper else Cause.REFUSED
+            entry.dependencies[hop.label].add_failure(hop, cause, error.code)
         if not self._hides_refusals:
             return error
         # The text must not begin like the refusal, which `is_mistake` would recognise.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, deque
-from enum import StrEnum
 from typing import Literal, NamedTuple
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError
+from libevrpc.observe.failure_counts import FailureCounts
 from libevrpc.server.services.methods import MethodEntry
 
 KEPT = 50
@@ -41,33 +41,15 @@ class PastCall(NamedTuple):
     origin: str = ""
 
 
-class Cause(StrEnum):
-    """Why calls fail, where their status does not say it."""
-
-    OVERLOAD = "overload"
-    NESTED = "nested"
-    """The handler's own call has failed, or has used up the time."""
-    TOKEN = "token"
-    """The caller is not authenticated, which is no fault of the server."""
-
-
-class Errors(NamedTuple):
-    """A kind of calls that need an operator's attention; `cause` is a `Cause` or a status."""
-
-    service: str
-    method: str
-    cause: str
-
-
 class CallHistory:
     """See the module. Thread-safe.
 
     Attributes:
         endings: how many calls had each ending.
         errors: the same calls by service, method and status.
-        refusals: the refused ones by service.
+        refusals: the refused ones by service and method.
         faults: how many of the errors count against the server.
-        causes: these faults and the refused tokens, by their kinds.
+        failures: those that can be symptoms of trouble.
     """
 
     def __init__(self) -> None:
@@ -75,9 +57,9 @@ class CallHistory:
         self.failed: deque[PastCall] = deque(maxlen=KEPT)
         self.endings: Counter[Ending] = Counter()
         self.errors: Counter[tuple[str, str, str]] = Counter()
-        self.refusals: Counter[str] = Counter()
+        self.refusals: Counter[tuple[str, str]] = Counter()
         self.faults = 0
-        self.causes: Counter[Errors] = Counter()
+        self.failures = FailureCounts()
         self._lock = threading.Lock()
 
     def add_slow(self, entry: MethodEntry, peer: str, stages_s: Stages) -> None:
@@ -94,7 +76,6 @@ class CallHistory:
         stages_s: Stages = _NO_STAGES,
         *,
         fault: bool = False,
-        cause: Cause | None = None,
     ) -> None:
         """Count and keep a call. Unknown methods have no name, or callers could add metrics."""
         service = ""
@@ -111,10 +92,8 @@ class CallHistory:
             self.endings[ending] += 1
             self.errors[service, method, code] += 1
             self.faults += fault
-            if fault or cause is Cause.TOKEN:
-                self.causes[Errors(service, method, cause or code)] += 1
             if ending == "refused":
-                self.refusals[service] += 1
+                self.refusals[service, method] += 1
 
     def add_move(self) -> None:
         """Count a call that has gone to another process, which is no error."""
@@ -123,4 +102,5 @@ class CallHistory:
 
     def after_fork(self) -> None:
         """Replace the lock in a forked child: its holder may be in the parent."""
+        self.failures.after_fork()
         self._lock = threading.Lock()

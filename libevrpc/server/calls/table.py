@@ -13,7 +13,6 @@ from functools import partial
 from math import inf
 from typing import Protocol
 
-from libevrpc.balancing.faults import is_fault
 from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
@@ -39,9 +38,9 @@ from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import EndHooks
-from libevrpc.server.calls.endings import Interruption, Moved, count_end
+from libevrpc.server.calls.endings import Interruption, Moved, count_end, count_refusal
 from libevrpc.server.calls.escapes import remove_origin
-from libevrpc.server.calls.history import CallHistory, Cause
+from libevrpc.server.calls.history import CallHistory
 from libevrpc.server.calls.index import CallIndex, notice_s
 from libevrpc.server.calls.internal import Connection, check_internal
 from libevrpc.server.calls.limiter import Limiter
@@ -62,10 +61,6 @@ _CHECK_DEFERRED_S = 5.0
 _NOTICE_AGAIN_S_MIN = 0.01
 """A handler that waits is looked at again after half of the time left, while this much is left.
 Each time, its caller learns of one more hop."""
-_REFUSAL_CAUSES: Mapping[int, Cause] = {
-    Errno.LIMIT: Cause.OVERLOAD,
-    Errno.UNAUTHENTICATED: Cause.TOKEN,
-}
 _REPLY_ROOM_BYTES_MAX = 4096
 """No protocol's `reply_room_bytes` is larger."""
 
@@ -437,11 +432,11 @@ class CallTable(TableCore):
         elif entry.internal:
             self._answer_internal(request, entry)
         elif error := self._limit_error(request, entry):  # noqa: SIM114 - one rule after the other
-            self.refuse(request, error)
+            self.refuse(request, error, token_name=token_name)
         elif error := host.policy.admit(
             request, entry, credentials.identities(token_name, head), self.owner.close
         ):
-            self.refuse(request, error)
+            self.refuse(request, error, token_name=token_name)
         else:
             self._start_if_room(request, entry, token_name)
 
@@ -457,7 +452,7 @@ class CallTable(TableCore):
         elif limiter is not None:
             error = host.policy.acquire(limiter, entry, request)
         if error is not None:
-            self.refuse(request, error)
+            self.refuse(request, error, token_name=token_name)
             return
         call = self.enter(request, entry)
         self._equip(call, token_name, limiter)
@@ -530,13 +525,14 @@ class CallTable(TableCore):
                 error = checked
         self.refuse(request, error, answered)
 
-    def refuse(self, request: Request, error: RpcError, answered: bool = False) -> None:
+    def refuse(
+        self, request: Request, error: RpcError, answered: bool = False, token_name: str = ""
+    ) -> None:
         """Count and answer a request whose method is not called."""
         entry = self.host.methods.find(*request.head.name, request.streams)
         internal = isinstance(entry, MethodEntry) and entry.internal
-        fault = not internal and error.errno != Errno.STOPPING and is_fault(error)
-        cause = None if internal else _REFUSAL_CAUSES.get(error.errno)
-        self.host.history.add_error("refused", entry, self.peer, error, fault=fault, cause=cause)
+        names = self.credentials.identities(token_name, request.head)
+        count_refusal(self.host.history, entry, self.peer, names, error)
         if not internal and (call_log := self.host.log_request(request, self.peer)):
             call_log.on_reply(error)
         if error.code is StatusCode.UNAUTHENTICATED and error.errno == Errno.STOPPING:

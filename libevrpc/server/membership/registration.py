@@ -7,6 +7,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cache
 
 from libevrpc.balancing.tags import FIXED_WEIGHT, share_tag
 from libevrpc.config.rules import spelled_tags
@@ -40,7 +41,7 @@ _LOOPBACK_NAMES = (
 """Names of loopback addresses in hosts files; `x.localhost` is one by RFC 6761."""
 
 NewDigests = Callable[[], Callable[[], bytes]]
-"""Returns a function that makes the digest for each report to one cluster of centers."""
+"""Returns a function that makes the digest for each report to centers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +96,8 @@ class Registration:
         self._registrars = [open_registrar(each, settings) for each in targets]
         self._statistics = statistics
         self._tags: tuple[str, ...] = ()
-        digests = [new_digests() if each.scheme == "center" else bytes for each in targets]
+        digest = cache(new_digests)  # Each failure is counted once, so all clusters share one.
+        digests = [digest() if each.scheme == "center" else bytes for each in targets]
         self._samples: list[Callable[[], LoadSample]] = [
             LoadSampler(statistics, settings.workers, totals, each, settings.processes).sample
             if statistics

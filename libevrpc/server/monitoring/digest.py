@@ -1,190 +1,156 @@
-"""The digest in a server's reports: what it finds wrong, and which services its handlers call.
-
-Each server examines its own counts. A center keeps the digest encoded, and reads it only for a page
-or a status, so thousands of servers cost it no more than the bytes.
-"""
+"""A server's part of its digest: its counts, its stuck handlers, and where handlers wait."""
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections import Counter, deque
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import accumulate
-from typing import NamedTuple
+import threading
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from heapq import nsmallest
+from typing import TYPE_CHECKING
 
-from libevrpc.call.nested import Dependencies, Failure
-from libevrpc.cluster.findings import (
-    ADDRESSES_MAX,
-    DIGEST_BYTES_MAX,
-    FAILURES_MIN,
-    USUAL_CALLS_MIN,
-    Kind,
-    is_failing,
-)
-from libevrpc.cluster.usage import RECENT_S
-from libevrpc.errors import StatusCode
-from libevrpc.gen.center_pb2 import DependencyFigures, Digest, Finding, MethodSpeed
-from libevrpc.observe.metrics import BUCKETS_S
-from libevrpc.observe.oneline import counted
-from libevrpc.server.calls.history import Cause, Errors
-from libevrpc.server.calls.table import CallHost
-from libevrpc.server.monitoring.totals import STEP_S
+from libevrpc.call.nested import Dependencies
+from libevrpc.clock import monotonic_s
+from libevrpc.cluster.findings import DIGEST_BYTES_MAX, SLOW_S, Kind
+from libevrpc.gen.center_pb2 import Digest, Finding
+from libevrpc.observe.failure_counts import Cause
+from libevrpc.registry.backends.center.digest import Counts, Digester, encode
+from libevrpc.registry.backends.center.symptoms import Reading, wire_text
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.monitoring.running import stacks_of
+from libevrpc.server.monitoring.stacks import Stack, thread_stacks
 from libevrpc.server.monitoring.watch import Stuck
 
-_ROWS_MAX = 32
-"""Of each list in a digest; the most important rows come first."""
-_NAME_CHARS_MAX = 255
-_SPEED_CALLS_MIN = 3
-"""Clients avoid a slow server, so few calls show that it is."""
-_MEDIAN_CALLS_MIN = 8
-"""Of fewer calls, half can be slow by chance, so three quarters must be."""
-_LATE = Kind.SLOW, Kind.OVERLOADED
-_SLOW_S = 0.1
-"""No quicker method counts as slow, however quick it has been."""
-_FIRST_SLOW_BUCKET = BUCKETS_S.index(_SLOW_S) + 1
+if TYPE_CHECKING:
+    from libevrpc.server.membership.registration import Standing
+    from libevrpc.server.threads import ServerThreads
 
-Pair = tuple[str, str]
-"""A service and its method, or a service and one that it calls."""
+_SAMPLED_MAX = 8
+"""The oldest calls of a symptom, whose stacks each digest reads."""
+_LATE = Kind.STUCK, Kind.SLOW, Kind.OVERLOADED
 
 
-class Arrow(NamedTuple):
-    """The calls of one `Dependency`."""
-
-    calls: int = 0
-    errors: int = 0
-    timed: int = 0
-    sum_s: float = 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class Counts:
-    """The counts of a server at one instant, or those between two instants.
-
-    Attributes:
-        at_s: that instant, or the time between the two.
-        ended: the calls that have ended or were refused, by service.
-        durations: the `Histogram.counts` of each method that does not stream.
-    """
-
-    at_s: float
-    ended: Counter[str] = field(default_factory=Counter)
-    errors: Counter[Errors] = field(default_factory=Counter)
-    durations: dict[Pair, list[int]] = field(default_factory=dict)
-    arrows: dict[Pair, Arrow] = field(default_factory=dict)
-    failures: dict[Pair, Counter[Failure]] = field(default_factory=dict)
-
-    def of_service(self, name: str) -> Counts:
-        """Return only the calls and errors of one service."""
-        errors = {kind: count for kind, count in self.errors.items() if kind.service == name}
-        return Counts(self.at_s, Counter({name: self.ended[name]}), Counter(errors))
-
-    def since(self, old: Counts) -> Counts:
-        """Return the counts after an earlier instant."""
-        made = Counts(self.at_s - old.at_s, self.ended - old.ended, self.errors - old.errors)
-        for method, counts in self.durations.items():
-            if counts != (before := old.durations.get(method, ())):
-                made.durations[method] = _increases(before, counts)
-        for pair, arrow in self.arrows.items():
-            if arrow != (earlier := old.arrows.get(pair, Arrow())):
-                made.arrows[pair] = Arrow._make(n - b for n, b in zip(arrow, earlier, strict=True))
-                made.failures[pair] = self.failures[pair] - old.failures.get(pair, Counter())
-        return made
-
-
-def read_counts(
-    hosts: Sequence[CallHost], dependencies: Mapping[str, Dependencies], now_s: float
-) -> Counts:
-    """Return the counts of a running server. Thread-safe."""
+def read_failures(threads: ServerThreads, now_s: float) -> Counts:
+    """Return the failures of a running server since the last time. Thread-safe."""
     counts = Counts(now_s)
-    for host in hosts:
-        counts.errors.update(dict(host.history.causes))
-        counts.ended.update(dict(host.history.refusals))
-    for name, entry in hosts[0].methods.by_name.items() if hosts else ():
-        if entry.calls:
-            counts.ended[entry.service] += sum(entry.latency.counts)
-            if not any(entry.streams):
-                counts.durations[name] = list(entry.latency.counts)
-    for service, targets in dict(dependencies).items():
-        for target, each in targets.copy().items():
-            timed = sum(each.latency.counts)
-            pair = service, target
-            counts.arrows[pair] = Arrow(
-                timed + each.untimed, each.errors, timed, each.latency.sum_s
-            )
-            counts.failures[pair] = Counter(each.failures())
+    for thread in threads.pool:
+        counts.add_failures("", thread.calls.history.failures.take())
+    if threads.tls is not None:
+        counts.add_failures("", threads.tls.failures.take())
     return counts
 
 
-class Digester:
-    """Makes the digests of a server whose counts are zero at `now_s`. One thread at a time."""
+class ServerDigests:
+    """Makes the digests of a server that has had no calls yet. Thread-safe.
 
-    def __init__(self, now_s: float) -> None:
-        self._steps = deque([Counts(now_s)])
-        # For each service, its calls without a fault, and the counts when the last one had ended.
-        self._last_good: dict[str, tuple[int, Counts]] = {}
+    Args:
+        dependencies: count the calls of its handlers, by their service.
+        standing: returns how it offers its services.
+    """
 
-    def digest(self, counts: Counts, stuck: Stuck) -> bytes:
+    def __init__(
+        self,
+        threads: ServerThreads,
+        dependencies: Mapping[str, Dependencies],
+        standing: Callable[[], Standing],
+    ) -> None:
+        self._threads = threads
+        self._dependencies = dependencies
+        self._standing = standing
+        self._digester = Digester(monotonic_s())
+        self._lock = threading.Lock()
+        self._offer: list[str] = []
+        self._change = "", 0.0
+        # By service and cause, how often handlers were seen in each place and nested call.
+        self._places: dict[tuple[str, str], Counter[tuple[str, str]]] = {}
+
+    def make(self) -> bytes:
         """Return the encoded `Digest` of the last minute."""
-        steps = self._steps
-        while len(steps) > 1 and counts.at_s - steps[1].at_s >= RECENT_S:
-            steps.popleft()
-        # The many good calls before an incident would hide it for most of a minute.
-        starts = list(steps)[:-1] or [steps[0]]
-        minute, lately = counts.since(starts[0]), counts.since(starts[-1])
-        if counts.at_s - steps[-1].at_s >= STEP_S:
-            steps.append(counts)
-        findings = self._streaks(counts, minute) | _own_findings(lately) | _own_findings(minute)
-        if stuck.total:  # It explains the calls that wait or are late.
-            others = {key: each for key, each in findings.items() if each.kind not in _LATE}
-            findings = {(Kind.STUCK, ""): _stuck_finding(stuck), **others}
-        nested = _nested_findings(lately) | _nested_findings(minute)
-        explained = {each.service for each in nested.values()}
-        findings |= nested | _unexplained(lately, explained) | _unexplained(minute, explained)
-        faults = Counter[str]()
-        for errors, count in minute.errors.items():
-            faults[errors.service] += count * (errors.cause != Cause.TOKEN)
-        busiest = sorted(_speeds(minute, counts, starts), key=lambda each: -each.calls)
-        digest = Digest(
-            span_s=minute.at_s,
-            faults=dict((+faults).most_common(_ROWS_MAX)),
-            dependencies=list(_dependencies(minute))[:_ROWS_MAX],
-            findings=list(findings.values())[:_ROWS_MAX],
-            slow=[each for each in busiest if each.most_above_s >= _SLOW_S][:_ROWS_MAX],
-            quick=[each for each in busiest if each.most_above_s < _SLOW_S][:_ROWS_MAX],
-        )
-        return _within_limit(digest)
+        with self._lock:
+            return self._make(monotonic_s())
 
-    def _streaks(self, counts: Counts, minute: Counts) -> dict[tuple[object, ...], Finding]:
-        """Return the services whose calls have all failed since their last good one.
+    def _make(self, now_s: float) -> bytes:
+        calls = [call for each in self._threads.pool for call in each.calls.unfinished.copy()]
+        calls = [call for call in calls if not any(call.entry.streams) and not call.replied_early]
+        digest = self._digester.digest(self._read(calls, now_s))
+        if (stuck := self._threads.watch.look()).total:
+            digest.findings.insert(0, _stuck_finding(stuck))
+        earlier, self._places = self._places, {}
+        for finding in (*digest.findings, *digest.minor):
+            if finding.kind in _LATE and not finding.target:
+                key = finding.service, finding.cause
+                places = self._places[key] = earlier.get(key, Counter())
+                places.update(self._sample(finding, calls, stuck, now_s))
+                finding.place, finding.deeper = max(
+                    places, key=places.__getitem__, default=("", "")
+                )
+        self._add_change(digest, now_s)
+        return encode(digest, DIGEST_BYTES_MAX)
 
-        Clients soon eject such a server. Its few trial calls would be lost among the good ones
-        before, and later be too few for one minute.
-        """
-        good = counts.ended.copy()
-        for errors, count in counts.errors.items():
-            good[errors.service] -= count
-        for service, count in good.items():
-            if count != self._last_good.setdefault(service, (0, Counts(self._steps[0].at_s)))[0]:
-                self._last_good[service] = count, counts.of_service(service)
-        findings: dict[tuple[object, ...], Finding] = {}
-        for service in {each.service for each in minute.errors}:
-            _, start = self._last_good[service]
-            findings |= _own_findings(counts.of_service(service).since(start))
-        return findings
+    def _read(self, calls: Sequence[ServerCall], now_s: float) -> Counts:
+        pool, counts = self._threads.pool, read_failures(self._threads, now_s)
+        refusals = Counter[tuple[str, str]]()
+        for thread in pool:
+            refusals.update(dict(thread.calls.history.refusals))
+        for name, entry in pool[0].calls.methods.by_name.items() if pool else ():
+            if (entry.calls or refusals[name]) and not entry.internal:
+                durations = list(entry.latency.counts)
+                reading = Reading(entry.calls + refusals[name], sum(durations) + refusals[name])
+                if not any(entry.streams):
+                    reading = Reading(*reading[:2], sum(durations), entry.latency.sum_s, durations)
+                counts["", entry.service].readings[entry.method] = reading
+        for call in calls:
+            if (age_s := now_s - call.arrived_s) > SLOW_S and not call.ended:
+                running = counts["", call.entry.service].running
+                running.setdefault(call.entry.method, []).append(age_s)
+        for service, dependencies in dict(self._dependencies).items():
+            counts.add_calls(service, dependencies)
+        return counts
+
+    def _sample(
+        self, finding: Finding, calls: Sequence[ServerCall], stuck: Stuck, now_s: float
+    ) -> list[tuple[str, str]]:
+        """Return where the late handlers of a finding are now, and which calls they wait for."""
+        runner = self._threads.runner
+        if finding.kind == Kind.STUCK and stuck.blocked_s and runner is not None:
+            return [(_place_in(each), "") for each in thread_stacks([runner.thread]).values()]
+        arrived_s = now_s - (finding.over_s or finding.timeout_s / 2)
+        late = [
+            call
+            for call in calls
+            if call.started_s and not call.returned_s and call.arrived_s <= arrived_s
+            if finding.kind != Kind.STUCK or call.due_s < now_s
+        ]
+        methods = {(finding.service, each) for each in finding.methods}
+        own = [call for call in late if (call.entry.service, call.entry.method) in methods]
+        if not own and finding.cause == Cause.WAITING:  # Other methods may hold the workers.
+            own = [call for call in late if not call.entry.is_async]
+        stacks = stacks_of(nsmallest(_SAMPLED_MAX, own, key=lambda call: call.arrived_s), runner)
+        return [
+            (_place_in(stack), wire_text(hop.label) if (hop := call.scope.awaited_hop()) else "")
+            for call, stack in stacks.items()
+            if stack and not call.returned_s
+        ]
+
+    def _add_change(self, digest: Digest, now_s: float) -> None:
+        """Add the latest change that an operator or the program has made."""
+        standing = self._standing()
+        offer = [
+            "was drained" if standing.drained else "was resumed",
+            "became ready" if standing.ready else "became not ready",
+            f"got the weight {standing.settings.weight:g}",
+            f"got a share of {standing.settings.share_percent:g} %",
+        ]
+        if changed := [new for old, new in zip(self._offer, offer, strict=False) if new != old]:
+            self._change = changed[0], now_s
+        self._offer = offer
+        if self._change[0]:
+            digest.change, digest.change_age_s = self._change[0], now_s - self._change[1]
 
 
-def _within_limit(digest: Digest) -> bytes:
-    """Encode a digest. Long names can make it too long, which costs the least important rows."""
-    for rows in (digest.quick, digest.slow, digest.dependencies, digest.findings):
-        while rows and digest.ByteSize() > DIGEST_BYTES_MAX:
-            del rows[-1]
-    return digest.SerializeToString()
-
-
-def _text(name: str) -> str:
-    """Return a name as protobuf can carry it. A program may call any name, and a peer send any."""
-    return name[:_NAME_CHARS_MAX].encode(errors="replace").decode()
+def _place_in(stack: Stack) -> str:
+    """Return the two innermost frames, which name the wait, and the handler's two outermost."""
+    frames = (*stack[:2], "...", *stack[-2:]) if len(stack) > 4 else stack
+    return " < ".join(map(wire_text, frames))
 
 
 def _stuck_finding(stuck: Stuck) -> Finding:
@@ -192,147 +158,16 @@ def _stuck_finding(stuck: Stuck) -> Finding:
     if stuck.blocked_s:
         texts.append(f"Its asyncio loop has been blocked for {stuck.blocked_s:.0f} s.")
     if stuck.calls:
-        method = _text(f"{stuck.service}.{stuck.method}")
+        method = wire_text(f"{stuck.service}.{stuck.method}")
         texts.append(
             f"A handler of {method} still runs {stuck.late_s:.0f} s after its deadline;"
             f" {stuck.calls} in all."
         )
-    return Finding(kind=Kind.STUCK, service=stuck.service, text=" ".join(texts), share=1.0)
-
-
-def _how_many(failures: int, calls: int, span: Counts) -> str:
-    return f"{failures} of {counted(max(calls, failures), 'call')} in the last {span.at_s:.0f} s"
-
-
-def _own_findings(span: Counts) -> dict[tuple[object, ...], Finding]:
-    """Return the trouble of the server's own services. Their nested calls are judged apart."""
-    groups: dict[tuple[bool, str], Counter[Errors]] = {}
-    for errors, count in span.errors.items():
-        if errors.service and errors.cause != Cause.NESTED:
-            key = errors.cause == Cause.TOKEN, errors.service
-            groups.setdefault(key, Counter())[errors] = count
-    findings: dict[tuple[object, ...], Finding] = {}
-    for key, group in groups.items():
-        [((service, method, cause), _)] = group.most_common(1)
-        failures, calls = group.total(), span.ended[service]
-        if not is_failing(failures, calls):
-            continue
-        kind, what = Kind.FAILING, f"failed, mostly with {cause}"
-        if cause == Cause.TOKEN:
-            kind, what = Kind.REFUSING, "were refused because this server does not know their token"
-        elif cause == Cause.OVERLOAD:
-            kind, what = Kind.OVERLOADED, "failed, mostly because too many calls arrive"
-        elif cause == StatusCode.DEADLINE_EXCEEDED.name:
-            kind, what = Kind.SLOW, "failed, mostly because the handler ran until the deadline"
-        text = f"{_how_many(failures, calls, span)} {what} ({_text(f'{service}.{method}')})."
-        share = failures / max(calls, failures)
-        findings[key] = Finding(kind=kind, service=service, text=text, share=share)
-    return findings
-
-
-def _nested_findings(span: Counts) -> dict[tuple[object, ...], Finding]:
-    """Return a finding for each way in which the calls to another service fail."""
-    findings: dict[tuple[object, ...], Finding] = {}
-    for (service, target), failures in span.failures.items():
-        groups: dict[tuple[bool, bool], Counter[Failure]] = {}
-        for failure, number in failures.items():
-            is_deeper = bool(failure.deeper)
-            way = is_deeper, failure.is_refusal and not is_deeper
-            groups.setdefault(way, Counter())[failure] = number
-        calls = span.arrows[service, target].calls
-        for (is_deeper, is_refusal), group in groups.items():
-            if not is_failing(group.total(), calls):
-                continue
-            [(usual, _)] = group.most_common(1)
-            verb = "were refused" if is_refusal else "failed"
-            count = _how_many(group.total(), calls, span)
-            where = f", in {_text(usual.deeper)}" * is_deeper
-            where += "" if is_deeper or usual.address else ", before they reached a server"
-            findings[service, target, is_deeper, is_refusal] = Finding(
-                kind=Kind.REFUSED if is_refusal else Kind.DEPENDENCY,
-                service=service,
-                text=f"{count} {verb} with {usual.code.name}{where}",
-                share=group.total() / max(calls, group.total()),
-                target=_text(target),
-                addresses=_failing_addresses(group),
-                deeper=_text(usual.deeper),
-            )
-    return findings
-
-
-def _unexplained(span: Counts, explained: set[str]) -> dict[tuple[object, ...], Finding]:
-    """Return the services whose calls fail in nested ones, although no dependency stands out.
-
-    One failure among a handler's many calls is enough for that. Streams are left out, since each
-    restart of a dependency ends some.
-    """
-    failures = Counter[str]()
-    for (service, method, cause), count in span.errors.items():
-        if (
-            cause == Cause.NESTED
-            and service not in explained
-            and (service, method) in span.durations
-        ):
-            failures[service] += count
-    return {
-        (Kind.NESTED, service): Finding(
-            kind=Kind.NESTED,
-            service=service,
-            text=f"{_how_many(count, span.ended[service], span)} failed; see their origins.",
-        )
-        for service, count in failures.items()
-        if is_failing(count, span.ended[service])
-    }
-
-
-def _failing_addresses(failures: Counter[Failure]) -> list[str]:
-    """Return the servers that have failed repeatedly, or the one that has failed most."""
-    counts = Counter[str]()
-    for failure, count in failures.items():
-        counts[failure.address] += count * bool(failure.address)
-    ranked = (+counts).most_common(ADDRESSES_MAX)
-    repeated = [each for each in ranked if each[1] >= FAILURES_MIN] or ranked[:1]
-    return [_text(address) for address, _ in repeated]
-
-
-def _dependencies(span: Counts) -> Iterator[DependencyFigures]:
-    """Yield the arrows with the most errors, then the busiest."""
-    for pair, arrow in sorted(span.arrows.items(), key=lambda e: (-e[1].errors, -e[1].calls)):
-        yield DependencyFigures(service=pair[0], target=_text(pair[1]), **arrow._asdict())
-
-
-def _speeds(minute: Counts, now: Counts, starts: Sequence[Counts]) -> Iterator[MethodSpeed]:
-    """Yield the speed of each method, since that one of `starts` after which it is slowest."""
-    for name, recent in minute.durations.items():
-        has_slow_calls = any(recent[_FIRST_SLOW_BUCKET:])
-        speeds = [
-            _speed_since(name, start.durations.get(name, ()), now.durations[name])
-            for start in (starts if has_slow_calls else starts[:1])
-        ]
-        if known := [each for each in speeds if each.calls >= _SPEED_CALLS_MIN]:
-            yield max(known, key=lambda each: (each.most_above_s, each.earlier_below_s > 0.0))
-
-
-def _speed_since(name: Pair, earlier: Sequence[int], now: list[int]) -> MethodSpeed:
-    counts = _increases(earlier, now)
-    calls = sum(counts)
-    return MethodSpeed(
-        service=name[0],
-        method=name[1],
-        calls=calls,
-        most_above_s=_bounds_s(counts, 0.5 if calls >= _MEDIAN_CALLS_MIN else 0.25)[0],
-        most_below_s=_bounds_s(counts, 0.9)[1],
-        earlier_below_s=_bounds_s(earlier, 0.9)[1] if sum(earlier) >= USUAL_CALLS_MIN else 0.0,
+    return Finding(
+        kind=Kind.STUCK,
+        service=stuck.service,
+        text=" ".join(texts),
+        share=1.0,
+        methods=[stuck.method] if stuck.calls else [],
+        since_s=max(stuck.blocked_s, stuck.late_s),
     )
-
-
-def _increases(old: Sequence[int], new: list[int]) -> list[int]:
-    """Return the increase of each count. Those of a service that was added again begin anew."""
-    return [max(0, n - o) for o, n in zip(old, new, strict=True)] if old else new
-
-
-def _bounds_s(counts: Sequence[int], share: float) -> tuple[float, float]:
-    """Return both bounds of the bucket that holds a quantile; 0 for one that it lacks."""
-    bucket = bisect_left(list(accumulate(counts)), share * sum(counts))
-    bounds_s = 0.0, *BUCKETS_S, 0.0
-    return bounds_s[bucket], bounds_s[bucket + 1]

@@ -62,7 +62,7 @@ def read_totals(
     for history in histories:
         for (service, _, _), count in dict(history.errors).items():
             services[service].errors += count
-        for service, count in dict(history.refusals).items():
+        for (service, _), count in dict(history.refusals).items():
             services[service].ended += count
     for entry in methods.by_name.values():
         if not entry.calls:

@@ -33,6 +33,7 @@ from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.gen import center_pb2
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.observe.oneline import one_line
+from libevrpc.registry.backends.center.call_reports import CallReports
 from libevrpc.registry.backends.center.link import AuthErrorText
 from libevrpc.registry.backends.center.thread import FLUSH_S, CenterThread, addresses_of, log
 from libevrpc.registry.base import list_services
@@ -95,6 +96,9 @@ class CenterResolver(CenterThread):
         self._others: tuple[str, ...] = ()
         self._passed_on: tuple[ClusterMap | None, bool] = (None, False)
         """The map that the client has, and whether it was confirmed then."""
+        self._reports = CallReports(monotonic_s())
+        self.calls = self._reports.calls
+        self._is_check_posted = False
 
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
         """See `Resolver.start`: a stored map is passed on at once."""
@@ -113,6 +117,12 @@ class CenterResolver(CenterThread):
     def refresh(self) -> None:
         """See `Resolver.refresh`."""
         self.post(lambda: self._do(self._cache.refresh(monotonic_s())))
+
+    def on_calls(self) -> None:
+        """See `ReportingResolver`."""
+        if not self._is_check_posted:
+            self._is_check_posted = True
+            self.post(lambda: self._reports.plan_check(monotonic_s()))
 
     def error_state(self) -> RpcError | None:
         """See `Resolver.error_state`."""
@@ -165,11 +175,16 @@ class CenterResolver(CenterThread):
 
     def deadline_s(self) -> float:
         """See `CenterThread`."""
-        return self._cache.next_deadline_s()
+        return min(self._cache.next_deadline_s(), self._reports.check_s)
 
     def tick(self) -> None:
         """See `CenterThread`."""
-        self._do(self._cache.tick(monotonic_s()))
+        now_s = monotonic_s()
+        if now_s >= self._reports.check_s:
+            self._is_check_posted = False
+            if self._reports.check(now_s):
+                self._cache.pull_soon(now_s)
+        self._do(self._cache.tick(now_s))
 
     def cluster(self) -> tuple[str, CenterList]:
         """See `CenterThread`."""
@@ -225,6 +240,7 @@ class CenterResolver(CenterThread):
     def _pull(self, pull: Pull) -> None:
         assert self.link is not None
         request = pull.request(self._client_id, self._service)
+        request.digest = self._reports.report(monotonic_s())
 
         def take(response: center_pb2.PullResponse | None, error: str) -> None:
             answer = _pull_answer(pull, response, error)

@@ -1,0 +1,179 @@
+"""Put the measured facts of a row of trouble into sentences. None of them names a cause."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from libevrpc.cluster.findings import ADDRESSES_MAX, Kind, duration, first_few, what_happened
+from libevrpc.gen.center_pb2 import Digest, Finding
+from libevrpc.observe.failure_counts import Cause
+from libevrpc.observe.oneline import counted
+
+SHORTLY_S = 120.0
+"""A change is mentioned if it came at most this long before the first affected call."""
+_LATE_REPORT_S = 3.0
+"""A change can seem so much later than its first effect, since reports take time."""
+_QUIET_S = 15.0
+
+
+class Seen(NamedTuple):
+    """A finding, and who has reported it.
+
+    Attributes:
+        caller: the calling service or client; empty for the view of a server of `service`.
+        address: of the reporting server; empty for a client.
+    """
+
+    caller: str
+    service: str
+    address: str
+    finding: Finding
+    digest: Digest
+
+    @property
+    def is_late(self) -> bool:
+        """Whether its calls are slow, wait, or run out of time."""
+        finding = self.finding
+        return finding.kind in (Kind.STUCK, Kind.SLOW, Kind.OVERLOADED) or finding.timeout_s > 0.0
+
+
+class Change(NamedTuple):
+    """Something that has happened to a server or a client; `what` continues a sentence."""
+
+    age_s: float
+    who: str
+    what: str
+
+
+def since_of(seen: Sequence[Seen]) -> float:
+    """Return the age of the first affected call; 0 if the reporters do not know it."""
+    return max((each.finding.since_s for each in seen), default=0.0)
+
+
+def shortly_before(changes: Sequence[Change], since_s: float) -> list[Change]:
+    """Return the changes that came shortly before a symptom began, the latest first."""
+    return sorted(e for e in changes if -_LATE_REPORT_S <= e.age_s - since_s <= SHORTLY_S)
+
+
+def list_changes(changes: Sequence[Change]) -> str:
+    """Return some changes with their ages, and the number of the others."""
+    return ", ".join(first_few([f"{e.who} {e.what} {ago(e.age_s)}" for e in changes]))
+
+
+def ago(age_s: float) -> str:
+    """Return an age in seconds, or from five minutes on in minutes."""
+    return f"{age_s:.0f} s ago" if age_s < 300.0 else f"{age_s / 60.0:.0f} min ago"
+
+
+def describe(
+    own: Sequence[Seen], callers: Sequence[Seen], servers: int, changes: Sequence[Change]
+) -> str:
+    """Return the text of a row.
+
+    Args:
+        own, callers: the findings of the called service's servers, and those of its callers.
+        servers: how many the service has.
+        changes: of its servers and these callers, at any time.
+    """
+    seen = [*own, *callers]
+    sentences = [*_own_view(own, servers), *_callers_views(callers, names_servers=not own)]
+    if since_s := since_of(seen):
+        quiet_s = min(each.finding.quiet_s for each in seen)
+        last = f", and was last seen {ago(quiet_s)}" * (quiet_s >= _QUIET_S)
+        sentences.append(f"It began about {ago(since_s)}{last}.")
+        if earlier := shortly_before(changes, since_s):
+            sentences.append(f"Changes before: {list_changes(earlier)}.")
+    return " ".join(sentences)
+
+
+def _own_view(own: Sequence[Seen], servers: int) -> Iterator[str]:
+    """Yield what the servers have counted, by the cause with the most calls."""
+    if not own:
+        return
+    by_cause = defaultdict(list)
+    for each in own:
+        by_cause[each.finding.cause].append(each.finding)
+    # Stuck handlers, and all findings of 0.4.0, have only a text.
+    yield from (each.text for each in by_cause.pop("", [])[:1])
+    addresses = sorted({each.address for each in own})
+    if servers > 1:
+        yield f"Servers: {len(addresses)} of {servers} ({', '.join(first_few(addresses))})."
+    if by_cause:
+        # Failures say more than the slow calls, which include them.
+        ranked = {(cause != Cause.SLOW, _count(each)): each for cause, each in by_cause.items()}
+        findings = ranked[max(ranked)]
+        usual = max(findings, key=lambda each: each.count)
+        yield f"{_summed(findings)}."
+        if usual.cause == Cause.WAITING:
+            yield "They waited in a queue, or met a limit."
+        if usual.caller and all(each.caller == usual.caller for each in findings):
+            yield f"Most came from {usual.caller}."
+        yield from _figures(findings)
+    waits = [each.finding for each in own if each.finding.place or each.finding.deeper]
+    if wait := max(waits, key=lambda each: (each.kind == Kind.STUCK, each.count), default=None):
+        nested = f" for {wait.deeper}" * bool(wait.deeper)
+        yield f"Handlers wait{nested} in {wait.place}." if wait.place else f"Origin: {wait.deeper}."
+
+
+def _callers_views(callers: Sequence[Seen], names_servers: bool) -> Iterator[str]:
+    """Yield what the callers with the most affected calls have counted."""
+    by_name = defaultdict(list)
+    for each in callers:
+        by_name[each.caller].append(each.finding)
+    ranked = sorted(by_name.items(), key=lambda each: (-_count(each[1]), each[0]))
+    for name, all_findings in ranked[:2]:
+        usual = max(all_findings, key=lambda each: (each.cause != Cause.SLOW, each.count))
+        if not usual.cause:
+            yield f"Seen by {name}: {usual.text}."
+            continue
+        findings = [each for each in all_findings if each.cause == usual.cause]
+        yield f"Seen by {name}: {_summed(findings)}{_where(usual) * names_servers}."
+        if names_servers or any(each.rate_has_risen for each in findings):
+            yield from _figures(findings)
+    if others := [name for name, _ in ranked[2:]]:
+        yield f"Also seen by {', '.join(first_few(others))}."
+
+
+def _count(findings: Sequence[Finding]) -> int:
+    return sum(each.count for each in findings)
+
+
+def _summed(findings: Sequence[Finding]) -> str:
+    """Return the calls of findings with one cause, and their methods."""
+    usual = max(findings, key=lambda each: each.count)
+    shown = Finding()
+    shown.CopyFrom(usual)
+    shown.over_s = min(each.over_s for each in findings)
+    text = what_happened(shown, _count(findings), sum(each.calls for each in findings))
+    return f"{text}, in {', '.join(usual.methods)}" if usual.methods else text
+
+
+def _where(finding: Finding) -> str:
+    if finding.deeper:
+        return f"; their origin is {finding.deeper}"
+    if not finding.addresses:
+        return "; most reached no server" * (finding.cause != Cause.SLOW)
+    others = " and perhaps others" * (len(finding.addresses) >= ADDRESSES_MAX)
+    named = ", ".join(first_few(finding.addresses))
+    return f"; at {counted(len(finding.addresses), 'server')}{others} ({named})"
+
+
+def _figures(findings: Sequence[Finding]) -> Iterator[str]:
+    """Yield the summed rate, and the latency where most calls are affected."""
+    usual = max(findings, key=lambda each: each.count)
+    parts = []
+    if rate := sum(each.rate for each in findings):
+        is_known = all(each.rate_before for each in findings)
+        before = f" (before {_rate(sum(each.rate_before for each in findings))})" * is_known
+        parts.append(f"Rate {_rate(rate)}{before}")
+    if parts and usual.mean_s:
+        before = f" (before {duration(usual.mean_before_s)})" * bool(usual.mean_before_s)
+        parts.append(f"mean latency {duration(usual.mean_s)}{before}")
+    if parts:
+        yield f"{', '.join(parts)}."
+
+
+def _rate(per_s: float) -> str:
+    return f"{per_s:.0f}/s" if per_s >= 9.95 else f"{per_s:.2g}/s"

@@ -1,0 +1,72 @@
+"""What a client reports of its own calls, in the requests that it sends to a center anyway."""
+
+from __future__ import annotations
+
+import os
+import sys
+from math import inf
+
+from libevrpc.call.nested import Dependencies
+from libevrpc.cluster.findings import CLIENT_DIGEST_BYTES_MAX
+from libevrpc.registry.backends.center.digest import Counts, Digester, encode
+from libevrpc.registry.backends.center.symptoms import wire_text
+
+CHECK_S = 2.0
+"""How often the counts are read while calls are made, or while they have a symptom."""
+CHANGE_S, REPEAT_S = 4.0, 10.0
+"""The pauses before a further request: if the symptoms have changed, and while they last."""
+_SPAN_MIN_S = 0.1
+
+
+class CallReports:
+    """The reports about the calls that go through one resolver. For its thread.
+
+    Attributes:
+        calls: counts them. Any thread.
+        check_s: when to call `check`.
+    """
+
+    def __init__(self, now_s: float) -> None:
+        self.calls = Dependencies()
+        self.check_s = inf
+        self._digester = Digester(now_s)
+        self._made_s = self._sent_s = now_s
+        self._encoded = b""
+        self._symptoms: set[tuple[str, str]] = set()
+        self._sent_symptoms = self._symptoms
+
+    def plan_check(self, now_s: float) -> None:
+        """Note that calls have begun or failed."""
+        self.check_s = min(self.check_s, now_s + CHECK_S)
+
+    def check(self, now_s: float) -> bool:
+        """Read the counts; return True if a report should not wait for the next request."""
+        self._update(now_s)
+        has_changed = self._symptoms != self._sent_symptoms
+        self.check_s = now_s + CHECK_S if self._symptoms or has_changed else inf
+        pause_s = CHANGE_S if has_changed else REPEAT_S if self._symptoms else inf
+        return now_s - self._sent_s >= pause_s
+
+    def report(self, now_s: float) -> bytes:
+        """Return the encoded `Digest` for a request; it is empty without recent calls."""
+        self._update(now_s)
+        self._sent_s, self._sent_symptoms = now_s, self._symptoms
+        return self._encoded
+
+    def _update(self, now_s: float) -> None:
+        if now_s - self._made_s < _SPAN_MIN_S or not self.calls:
+            return
+        counts = Counts(now_s)
+        counts.add_calls("client", self.calls)
+        digest = self._digester.digest(counts)
+        digest.program = wire_text(_program_name())
+        self._made_s = now_s
+        self._symptoms = {(each.target, each.cause) for each in digest.findings}
+        self._encoded = encode(digest, CLIENT_DIGEST_BYTES_MAX) if digest.dependencies else b""
+
+
+def _program_name() -> str:
+    """Return the name of the module or script. Its arguments may be secret."""
+    module = getattr(getattr(sys.modules.get("__main__"), "__spec__", None), "name", "")
+    name = os.path.basename(sys.argv[0]) if sys.argv else ""
+    return module.removesuffix("__main__").rstrip(".") or name.removeprefix("-c") or "python"

@@ -1,0 +1,144 @@
+"""The digest that a server or a client sends to a center: its calls, and what is wrong with them.
+
+Each process examines its own counts. A center keeps the digest encoded, and reads it only for a
+page or a status, so thousands of them cost it no more than the bytes.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from libevrpc.call.nested import Dependencies
+from libevrpc.cluster.findings import SLOW_S, USUAL_CALLS_MIN, Kind, what_happened
+from libevrpc.cluster.usage import RECENT_S
+from libevrpc.gen.center_pb2 import Digest, Finding, MethodSpeed
+from libevrpc.observe.failure_counts import Cause, Failure
+from libevrpc.registry.backends.center.symptoms import Flow, Reading, Step, bounds_s, wire_text
+
+STEP_S = 5.0
+"""Old calls leave the last minute in steps of this length."""
+_ROWS_MAX = 32
+"""Of each list in a digest; the most important rows come first."""
+_SPEED_CALLS_MIN = 3
+"""Clients avoid a slow server, so few calls show that it is."""
+_MEDIAN_CALLS_MIN = 8
+"""Of fewer calls, half can be slow by chance, so three quarters must be."""
+_REFUSALS = Cause.REFUSED, Cause.MISFIT, Cause.MISTAKE
+_KINDS = {Cause.DEADLINE: Kind.SLOW, Cause.SLOW: Kind.SLOW, Cause.NESTED: Kind.NESTED}
+
+Pair = tuple[str, str]
+"""The calling service, which is empty in the view of a server, and the called one."""
+
+
+class Counts(defaultdict[Pair, Step]):
+    """The counts of a process at the instant `at_s`."""
+
+    def __init__(self, at_s: float) -> None:
+        super().__init__(lambda: Step(at_s))
+        self.at_s = at_s
+
+    def add_failures(self, caller: str, failures: Mapping[Failure, int]) -> None:
+        """Add the failures since the last digest."""
+        for failure, count in failures.items():
+            self[caller, failure.service].failures[failure] += count
+
+    def add_calls(self, caller: str, dependencies: Dependencies) -> None:
+        """Add the calls that a service or a client has made."""
+        self.add_failures(caller, dependencies.failures.take())
+        for each in dependencies.copy().values():
+            counts = list(each.latency.counts)
+            if calls := (timed := sum(counts)) + each.untimed:
+                reading = Reading(calls, calls, timed, each.latency.sum_s, counts)
+                self[caller, each.service].readings[each.method] = reading
+
+
+class Digester:
+    """Makes the digests of a process whose counts are zero at `now_s`. One thread at a time."""
+
+    def __init__(self, now_s: float) -> None:
+        self._started_s = self._last_s = now_s
+        self._steps_s = deque([now_s])
+        self._flows: dict[Pair, Flow] = {}
+
+    def digest(self, counts: Counts) -> Digest:
+        """Return the digest of the last minute."""
+        now_s, steps_s = counts.at_s, self._steps_s
+        while len(steps_s) > 1 and now_s - steps_s[1] >= RECENT_S:
+            steps_s.popleft()
+        if is_kept := now_s - steps_s[-1] >= STEP_S:
+            steps_s.append(now_s)
+        digest = Digest(span_s=now_s - steps_s[0], uptime_s=now_s - self._started_s)
+        speeds: list[MethodSpeed] = []
+        for pair in dict.fromkeys([*self._flows, *counts]):
+            if pair not in self._flows:
+                self._flows[pair] = Flow(self._last_s, is_served=not pair[0])
+            counts[pair].is_kept = is_kept
+            (flow := self._flows[pair]).add(counts[pair], steps_s[0])
+            _add_flow(digest, pair, flow)
+            speeds += () if pair[0] else _speeds(pair[1], flow.recent[0], flow.recent[-1])
+        self._last_s = now_s
+        for each in sorted(speeds, key=lambda each: -each.calls):
+            (digest.slow if each.most_above_s >= SLOW_S else digest.quick).append(each)
+        digest.dependencies.sort(key=lambda each: (-each.errors, -each.calls))
+        return digest
+
+
+def encode(digest: Digest, bytes_max: int) -> bytes:
+    """Encode a digest. If it is too long, that costs the least important rows."""
+    shown: list[Any] = [digest.slow, digest.dependencies, digest.findings]
+    rows_before = sum(map(len, shown))
+    for rows in (digest.quick, digest.minor, *shown):
+        del rows[_ROWS_MAX:]
+    digest.left_out = rows_before  # It takes room too.
+    for rows in (digest.quick, digest.minor, *shown):
+        while rows and digest.ByteSize() > bytes_max:
+            del rows[-1]
+    digest.left_out -= sum(map(len, shown))
+    return digest.SerializeToString()
+
+
+def _add_flow(digest: Digest, pair: Pair, flow: Flow) -> None:
+    caller, service = pair[0], wire_text(pair[1])
+    errors = sum(count for failure, count in flow.failures().items() if failure.is_fault)
+    old, new = flow.recent[0].of(None), flow.recent[-1].of(None)
+    if caller and new.ended > old.ended:
+        arrow = digest.dependencies.add(service=caller, target=service, errors=errors)
+        arrow.calls, arrow.timed = new.ended - old.ended, max(0, new.timed - old.timed)
+        arrow.sum_s = new.sum_s - old.sum_s
+    elif errors and not caller and len(digest.faults) < _ROWS_MAX:
+        digest.faults[service] = errors
+    for finding, is_noticeable in flow.findings():
+        finding.service, finding.target = (caller, service) if caller else (service, "")
+        finding.kind = _kind_of(finding)
+        if is_noticeable:  # Centers of 0.4.0 show only this text.
+            finding.text = what_happened(finding, finding.count, finding.calls)
+        (digest.findings if is_noticeable else digest.minor).append(finding)
+
+
+def _kind_of(finding: Finding) -> Kind:
+    cause = Cause(finding.cause)
+    if cause in _REFUSALS:
+        return Kind.REFUSED if finding.target else Kind.REFUSING
+    if finding.target:
+        return Kind.SLOW if cause is Cause.SLOW else Kind.DEPENDENCY
+    if cause is Cause.WAITING:
+        return Kind.OVERLOADED if finding.rate_has_risen else Kind.SLOW
+    return _KINDS.get(cause, Kind.FAILING)
+
+
+def _speeds(service: str, start: Step, now: Step) -> Iterator[MethodSpeed]:
+    """Yield the speed of each method, by which a center compares the servers of a service."""
+    for method, new in now.readings.items():
+        old = start.of(method)
+        if method is not None and (calls := new.timed - old.timed) >= _SPEED_CALLS_MIN:
+            counts = [n - o for o, n in zip(old.counts, new.counts, strict=False)] or new.counts
+            yield MethodSpeed(
+                service=service,
+                method=method,
+                calls=calls,
+                most_above_s=bounds_s(counts, 0.5 if calls >= _MEDIAN_CALLS_MIN else 0.25)[0],
+                most_below_s=bounds_s(counts, 0.9)[1],
+                earlier_below_s=bounds_s(old.counts, 0.9)[1] * (old.timed >= USUAL_CALLS_MIN),
+            )
