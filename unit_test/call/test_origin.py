@@ -233,7 +233,7 @@ def test_a_declared_exception_passes_without_a_log_entry(rpc_serve, caplog):
     [
         ("work", "INTERNAL", 1, ["nested"]),
         ("grouped", "INTERNAL", 1, ["nested"]),
-        ("wrapped", "NOT_FOUND", 0, ["UNKNOWN"]),
+        ("wrapped", "NOT_FOUND", 0, ["error"]),
         ("work", "NOT_FOUND", 0, []),
         ("work", "UNAUTHENTICATED", 1, []),
         ("caught", "UNAUTHENTICATED", 0, []),
@@ -247,8 +247,9 @@ def test_a_failure_is_counted_for_the_dependency_or_the_handler(
     error = chain(Relay).future(f"Hop0.{method}", status).exception()
     assert method == "caught" or error.origin == "Last.work"
     parts = parts_of(chain.served.server)
-    assert parts.policy.dependencies["Hop0"]["Last"].errors == errors
-    assert [e.cause for loop in parts.threads.pool for e in loop.calls.history.causes] == causes
+    assert sum(e.is_fault for e in parts.policy.dependencies["Hop0"].failures.take()) == errors
+    own = [each for loop in parts.threads.pool for each in loop.calls.history.failures.take()]
+    assert [each.cause for each in own if each.is_fault] == causes
 
 
 @pytest.mark.slow
@@ -257,7 +258,7 @@ def test_names_that_callers_choose_cannot_fill_the_counts(chain):
     for number in range(TARGETS_MAX + 10):
         error_of(client, "Hop0.any", f"Missing{number}.x")
     counted = parts_of(chain.served.server).policy.dependencies["Hop0"]
-    assert (len(counted), counted[OTHERS].errors) == (TARGETS_MAX + 1, 10)
+    assert (len(counted), sum(counted[OTHERS].latency.counts)) == (TARGETS_MAX + 1, 10)
 
 
 def test_the_command_prints_the_origin(chain, capsys):

@@ -5,6 +5,7 @@ A new option fails the first test until it is entered in one of the three tables
 
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -52,7 +53,7 @@ def listed(table):
 
 def defaults(**settings):
     shared = CallSettings(ClientSettings(**settings), None, None, Chain([]))
-    return CallOptions.defaults(object_method("Foo.x", 1), None, shared, 5.0)
+    return CallOptions.defaults(object_method("Foo.x", 1), SimpleNamespace(calls=None), shared, 5.0)
 
 
 @pytest.fixture

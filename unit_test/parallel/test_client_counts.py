@@ -14,7 +14,7 @@ from libevrpc import RpcClient
 from libevrpc.balancing.balancers import RandomBalancer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.retry import RetryBudget
-from libevrpc.call.nested import Dependency
+from libevrpc.call.nested import Dependencies
 from libevrpc.channel.closing import deliver
 from libevrpc.client.router import Router
 from libevrpc.client.status_retries import RetryThrottle
@@ -56,7 +56,7 @@ def test_a_throttle_allows_retries_for_exactly_half_of_its_tokens():
 
 
 def test_each_oneway_call_of_a_handler_is_counted():
-    dependency = Dependency()
+    dependency = Dependencies()["Stock.count"]
     on_threads(lambda _: dependency.add_untimed(), STEPS)
     assert dependency.untimed == TOTAL
 

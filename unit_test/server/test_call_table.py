@@ -21,9 +21,9 @@ def test_a_call_that_finds_the_queue_full_is_never_counted(serve, monkeypatch):
     assert serving.handler.entered.wait(WAIT_S)
     raw.call(ECHO, body("waits"), 2, timeout_ms=0)
 
-    def watched(*given):
+    def watched(*given, **named):
         seen.append((counts().calls, counts().methods[0].calls))
-        refuse(*given)
+        refuse(*given, **named)
 
     monkeypatch.setattr(CallTable, "refuse", watched)
     for number in range(3, 23):

@@ -40,8 +40,12 @@ def _fresh_pages(monkeypatch):
 @pytest.fixture
 def tokens(tmp_path, capsys):
     for name in NAMES:
-        words = "keygen", "token", tmp_path / "tokens", "--name", name, "--bare", tmp_path / name
-        assert main(list(map(str, words))) == 0
+        own = tmp_path / f"{name}.line"
+        assert (
+            main(["keygen", "token", str(own), "--name", name, "--bare", str(tmp_path / name)]) == 0
+        )
+    (tmp_path / "tokens").touch(0o600)
+    (tmp_path / "tokens").write_text("".join((tmp_path / f"{e}.line").read_text() for e in NAMES))
     return {name: (tmp_path / name).read_text().strip() for name in NAMES}
 
 

@@ -89,10 +89,11 @@ def encode(digest: Digest, bytes_max: int) -> bytes:
     """Encode a digest. If it is too long, that costs the least important rows."""
     shown: list[Any] = [digest.slow, digest.dependencies, digest.findings]
     rows_before = sum(map(len, shown))
-    for rows in (digest.quick, digest.minor, *shown):
+    lists: list[Any] = [digest.quick, digest.minor, *shown]
+    for rows in lists:
         del rows[_ROWS_MAX:]
     digest.left_out = rows_before  # It takes room too.
-    for rows in (digest.quick, digest.minor, *shown):
+    for rows in lists:
         while rows and digest.ByteSize() > bytes_max:
             del rows[-1]
     digest.left_out -= sum(map(len, shown))
