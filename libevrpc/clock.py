@@ -6,13 +6,16 @@ import time
 
 from libevrpc.system import system
 
-__all__ = ["boottime_s", "monotonic_s", "unix_s"]
+__all__ = ["IMPORTED_S", "boottime_s", "monotonic_s", "unix_s"]
 
 monotonic_s = system.monotonic_clock()
 """Returns seconds that never go back and stand still while the machine sleeps. Any thread.
 
 For deadlines and latencies inside one process; the zero point has no meaning.
 """
+
+IMPORTED_S = monotonic_s()
+"""When the program has imported libevrpc, which stands for its start."""
 
 
 def boottime_s() -> float:

@@ -152,7 +152,7 @@ def _summed(findings: Sequence[Finding]) -> str:
 
 def _where(finding: Finding) -> str:
     if finding.deeper:
-        return f"; their origin is {finding.deeper}"
+        return f"; they go to {finding.target}, and their origin is {finding.deeper}"
     if not finding.addresses:
         return "; most reached no server" * (finding.cause != Cause.SLOW)
     others = " and perhaps others" * (len(finding.addresses) >= ADDRESSES_MAX)

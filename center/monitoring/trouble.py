@@ -18,7 +18,7 @@ from center.monitoring.witnesses import Witnesses
 from libevrpc.balancing.tags import share_of
 from libevrpc.cluster.findings import ADDRESSES_MAX, SLOW_S, SLOWER_FACTOR, Kind
 from libevrpc.net.addresses import UNIX_PREFIX
-from libevrpc.observe.failure_counts import Cause
+from libevrpc.observe.failure_counts import INHERITED, Cause
 from libevrpc.observe.oneline import counted
 
 Key = TypeVar("Key")
@@ -28,6 +28,7 @@ _LATE = Kind.STUCK, Kind.OVERLOADED, Kind.SLOW
 _LOSSES = Kind.RESTARTING, Kind.LOST
 _USUAL_S_MIN, _TIGHT_FACTOR = 0.005, 1.25
 """A timeout is short if it is hardly longer than the usual time, or than a network's delays."""
+_REPORTED_S = 8.0
 _STANDS_OUT = 4.0
 """A server is not named if another one has so many times its share of affected calls."""
 
@@ -99,18 +100,19 @@ class _Grouping:
         self._group_short_timeouts()
         self._group_refusals()
         nested = self._take(lambda each: each.finding.kind == Kind.NESTED)
-        late = {each.service for each in self._seen if each.is_late and not each.finding.deeper}
+        # Calls that fail can take long too, such as those that wait for a first server.
+        own = (each for each in self._seen if not each.finding.deeper)
+        late = {e.service for e in own if e.is_late or (e.caller and e.finding.mean_s > SLOW_S)}
         late |= {row.service for row in self._rows if row.kind == Kind.DOWN}
         of_callers = _by(self._take(lambda each: bool(each.caller)), _origin_of)
-        for service, own in _by(self._seen, lambda each: each.service).items():
-            of_callers.setdefault(service, [])
-            self._group_service(service, own, of_callers.pop(service), late)
+        for service, found in _by(self._seen, lambda each: each.service).items():
+            self._group_service(service, found, of_callers.pop(service, []), late)
         for service, callers in of_callers.items():
             self._group_service(service, [], callers, late)
         troubled = {e.service for e in self._rows if e.kind not in _LOSSES or e.callers}
-        for service, own in _by(nested, lambda each: each.service).items():
+        for service, found in _by(nested, lambda each: each.service).items():
             if not self._cluster.is_above(service, troubled):
-                self._rows.append(_Row(service, Kind.NESTED, own))
+                self._rows.append(_Row(service, Kind.NESTED, found))
 
         def rank(row: _Row) -> tuple[object, ...]:
             is_above = not row.caller and self._cluster.is_above(row.service, troubled)
@@ -137,7 +139,7 @@ class _Grouping:
                 key = each.service, *each.finding.methods[:1]
                 usual_s[key] = min(usual_s[key] or found_s, found_s)
         affected = _by((each for each in self._seen if each.caller), lambda each: each.service)
-        timed_out = {e.service for e in self._seen if e.finding.timeout_s and not e.caller}
+        queuing = {e.service for e in self._seen if e.finding.cause == Cause.WAITING}
 
         def expires_within(seen: Seen, factor: float, least_s: float = 0.0) -> bool:
             own_s = usual_s[seen.service, *seen.finding.methods[:1]] or seen.finding.usual_s
@@ -157,8 +159,11 @@ class _Grouping:
         for each in sorted(short, key=lambda e: (-len(cluster.reach(e.service)), not e.caller)):
             if each.caller in below or (not each.caller and each.service in below):
                 continue
-            if not each.caller and cluster.callers[each.service] & timed_out:
-                self._minor.append(each)  # Another call may have used up the inherited time.
+            # A server sees only the time that earlier calls and attempts have left. Its view counts
+            # for the callers that do not report, and the others need some time to do so.
+            is_unreported = each.service not in affected and each.service not in queuing
+            is_unreported &= each.finding.since_s - each.finding.quiet_s >= _REPORTED_S
+            if each.finding.detail == INHERITED or not (each.caller or is_unreported):
                 continue
             name = each.caller or client_name(each.finding.caller or "unknown")
             row = rows.setdefault((name, each.service), _Row(each.service, Kind.SHORT_TIMEOUT))

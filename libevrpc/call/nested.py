@@ -7,7 +7,7 @@ import threading
 from typing import NamedTuple
 
 from libevrpc.errors import DECLARED_FIELD, RpcError, StatusCode
-from libevrpc.observe.failure_counts import Cause, Failure, FailureCounts
+from libevrpc.observe.failure_counts import INHERITED, Cause, Failure, FailureCounts
 from libevrpc.observe.metrics import Histogram
 
 TARGETS_MAX = 512
@@ -96,11 +96,17 @@ class Dependency:
         with self._lock:
             self.untimed += 1
 
-    def add_failure(self, hop: Hop, cause: Cause, code: StatusCode, timeout_s: float = 0.0) -> None:
+    def add_failure(self, hop: Hop, cause: Cause, code: StatusCode) -> None:
         """Count a call that has failed; see `Failure`."""
         is_error = cause not in (Cause.MISFIT, Cause.MISTAKE)
         kind = self.service, self.method, cause, code.name, is_error
-        self._failures.add(Failure(*kind, "", hop.address, hop.deeper, timeout_s))
+        self._failures.add(Failure(*kind, "", hop.address, hop.deeper))
+
+    def add_expiry(self, hop: Hop, timeout_s: float, is_inherited: bool) -> None:
+        """Count a call that has run out of time."""
+        kind = self.service, self.method, Cause.DEADLINE, StatusCode.DEADLINE_EXCEEDED.name, True
+        detail = INHERITED * is_inherited
+        self._failures.add(Failure(*kind, detail, hop.address, hop.deeper, max(0.001, timeout_s)))
 
 
 class Dependencies(dict[str, Dependency]):

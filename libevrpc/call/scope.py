@@ -63,6 +63,7 @@ class CallScope:
         thread: the only thread whose calls inherit anything; 0: any. See `confined_to_thread`.
         awaited: the `CallOptions` of the calls that the handler may be waiting for, the oldest
             first, each with its latest `ClientCall`, or with its start while it has no server.
+        arrived_s: that of `call`, once a call has inherited its deadline. It may outlive `call`.
         last_batch_s: when the batch with the handler's latest own call of a batched method began.
     """
 
@@ -71,6 +72,7 @@ class CallScope:
     call: Any
     thread = 0
     awaited: dict[Any, Any] | None = None
+    arrived_s = 0.0
     last_batch_s: float | None = None
     _cancelled: tuple[RpcError, bool] | None = None
 

@@ -563,17 +563,15 @@ class Attempts:
     def _count_failure(self, dependency: Dependency, error: RpcError, now_s: float) -> None:
         """Count a failed call by its cause, unless it is an ordinary end."""
         options, hop = self.options, error._hop_
-        served = None if options.scope is None else options.scope.call
         cause: Cause | None = Cause.NESTED if hop.deeper else Cause.ERROR
         if is_unexpected_refusal(error):
             cause = Cause.REFUSED if hop.address and not hop.deeper else cause
         elif self.stream is not None and self.stream.connected:
             cause = cause if error.code in _STREAM_FAULTS else None
         elif self._is_expiry(error, now_s):
-            outer = served if options.own_timeout_s else None  # whose deadline it has inherited
-            if outer is None or hop.had_time(outer.arrived_s, outer.deadline_s):
-                code = StatusCode.DEADLINE_EXCEEDED
-                dependency.add_failure(hop, Cause.DEADLINE, code, max(0.001, options.timeout_s))
+            scope = options.scope if options.own_timeout_s else None  # It has set the deadline.
+            if scope is None or hop.had_time(scope.arrived_s, self.started_s + options.timeout_s):
+                dependency.add_expiry(hop, options.timeout_s, is_inherited=scope is not None)
             cause = None
         elif options.router.closed or (error.code is StatusCode.CANCELLED and options.scope):
             cause = None  # The program ends, or the handler's caller has left.

@@ -269,5 +269,6 @@ def inherit(options: CallOptions, scope: CallScope, oneway: bool) -> None:
     options.scope = scope
     left_s = deadline_s - monotonic_s()
     if left_s < options.timeout_s:
+        scope.arrived_s = served.arrived_s
         options.own_timeout_s = options.timeout_s
         options.set_timeout(left_s)

@@ -11,6 +11,8 @@ from libevrpc.errors import DECLARED_FIELD, RpcError, StatusCode
 
 KINDS_MAX = 256
 """Between two digests. Further kinds are counted without their peers, timeouts and details."""
+INHERITED = "inherited deadline"
+"""The `detail` of a caller's expiry if the caller has not chosen that timeout."""
 
 
 class Cause(StrEnum):
@@ -38,7 +40,7 @@ class Failure(NamedTuple):
 
     Attributes:
         is_fault: they count as faults or errors on a center's pages.
-        detail: the class of the handler's exception, or why TLS has failed.
+        detail: the class of the handler's exception, why TLS has failed, or `INHERITED`.
         peer: for a server, the caller's identity or host; for a caller, the server's address.
         deeper: the origin that the error names.
         timeout_s: of calls that have used it up; 0 for the others.

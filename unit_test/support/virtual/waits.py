@@ -148,7 +148,9 @@ def _send_all(_, sock, data):
 def install(patch, stack):
     """Replace the clocks and the blocking calls, until `patch` is undone and `stack` closes."""
     for name, module in list(sys.modules.items()):
-        if name.startswith(("libevrpc.", "unit_test.")) and "monotonic_s" in vars(module):
+        if name.startswith(("libevrpc.", "center.", "unit_test.")) and "monotonic_s" in vars(
+            module
+        ):
             patch.setattr(module, "monotonic_s", monotonic_s)
     patch.setattr(time, "monotonic", monotonic_s)
     replace(patch, time, "sleep", lambda _, span_s: current().wait(never, span_s))

@@ -7,6 +7,7 @@ import sys
 from math import inf
 
 from libevrpc.call.nested import Dependencies
+from libevrpc.clock import IMPORTED_S
 from libevrpc.cluster.findings import CLIENT_DIGEST_BYTES_MAX
 from libevrpc.registry.backends.center.digest import Counts, Digester, encode
 from libevrpc.registry.backends.center.symptoms import wire_text
@@ -31,6 +32,7 @@ class CallReports:
         self.check_s = inf
         self._digester = Digester(now_s)
         self._made_s = self._sent_s = now_s
+        self._started_s = IMPORTED_S
         self._encoded = b""
         self._symptoms: set[tuple[str, str]] = set()
         self._sent_symptoms = self._symptoms
@@ -59,7 +61,7 @@ class CallReports:
         counts = Counts(now_s)
         counts.add_calls("client", self.calls)
         digest = self._digester.digest(counts)
-        digest.program = wire_text(_program_name())
+        digest.program, digest.uptime_s = wire_text(_program_name()), now_s - self._started_s
         self._made_s = now_s
         self._symptoms = {(each.target, each.cause) for each in digest.findings}
         self._encoded = encode(digest, CLIENT_DIGEST_BYTES_MAX) if digest.dependencies else b""

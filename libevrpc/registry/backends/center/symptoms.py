@@ -37,8 +37,12 @@ _NEW_S = 600.0
 """After this time, such a symptom is compared with all earlier calls, its own included."""
 _LASTING_S = 4.0
 """Slow calls and refused callers must last so long. A pause, or a browser's visit, is shorter."""
+_LEAD_S = 5.0
+"""The figures from before a symptom leave out this time, in which a queue may have been filling."""
 _EVIDENCE_MIN = 9.0
 """Of `_evidence`. By chance, about one comparison in 100,000 has more."""
+_COMPARED_CALLS_MIN = 8
+"""Slow calls are compared with at least so many. The fewer there are, the less is their evidence."""
 _RISE = 1.3
 """A rate has risen if it is this many times the earlier one, and by four standard deviations."""
 _NAME_CHARS_MAX = 255
@@ -101,13 +105,14 @@ class _Episode(NamedTuple):
     """A symptom that lasts.
 
     Attributes:
-        before, start: the ends of the time before it, which is up to a minute long.
+        before: the ends of the time that it is compared with, which is up to a minute long.
+        start: the last step without it.
         since_s: the instant of the step after `start`, which has its first calls.
         found_s: when it was found.
         bucket: the first one of the slow calls.
     """
 
-    before: Step
+    before: tuple[Step, Step]
     start: Step
     since_s: float
     found_s: float
@@ -212,7 +217,7 @@ class Flow:
                 return episode
         bucket = 0
         if cause is Cause.SLOW:
-            recent = [each for each in recent if each.of(method).timed >= USUAL_CALLS_MIN]
+            recent = [each for each in recent if each.of(method).timed >= _COMPARED_CALLS_MIN]
             if not (recent and (bucket := _first_slow_bucket(recent[0].of(method).counts))):
                 return None
         *earlier, total = (each.count(symptom, bucket) for each in recent)
@@ -233,8 +238,11 @@ class Flow:
 
     def _begin(self, start: Step, since_s: float, bucket: int) -> _Episode:
         # The time before the first call would lower the earlier rate.
-        steps = (e for e in self._steps if e.at_s >= start.at_s - RECENT_S and e.of(None).begun)
-        return _Episode(next(steps, start), start, since_s, self.recent[-1].at_s, bucket)
+        steps = [e for e in self._steps if start.at_s - RECENT_S <= e.at_s and e.of(None).begun]
+        clean = [each for each in steps if each.at_s <= start.at_s - _LEAD_S]
+        first = min([*steps[:1], start], key=lambda each: each.at_s)
+        before = first, clean[-1] if len(clean) > 1 else start
+        return _Episode(before, start, since_s, self.recent[-1].at_s, bucket)
 
     def _finding(self, symptom: _Symptom, episode: _Episode) -> Finding:
         """Return the facts of a symptom, from its start in the last minute to its last call."""
@@ -258,7 +266,7 @@ class Flow:
             failures = self.failures(steps[0].at_s).items()
             own = {e: n for e, n in failures if e.cause is cause and method in (None, e.method)}
             method = self._add_kinds(finding, own)
-        _add_figures(finding, method, (episode.before, episode.start), (steps[0], steps[last]))
+        _add_figures(finding, method, episode.before, (steps[0], steps[last]))
         return finding
 
     def _add_kinds(self, finding: Finding, failures: Mapping[Failure, int]) -> str:
@@ -279,8 +287,12 @@ class Flow:
             finding.addresses.extend(map(wire_text, repeated[:ADDRESSES_MAX]))
         finding.status = ranked("status")[0][0]
         # The other facts are those of one real kind of calls, and so fit each other.
-        alike = (each for each in failures if each.status == finding.status)
+        alike = [each for each in failures if each.status == finding.status]
         usual = max(alike, key=failures.__getitem__)
+        if usual.timeout_s:  # What is left of a deadline varies, and is often cut to its minimum.
+            alike.sort(key=lambda each: each.timeout_s)
+            sums = list(accumulate(failures[each] for each in alike))
+            usual = alike[bisect_left(sums, sums[-1] / 2)]
         finding.detail, finding.deeper = wire_text(usual.detail), wire_text(usual.deeper)
         finding.timeout_s = usual.timeout_s
         return methods[0]

@@ -1,0 +1,166 @@
+"""Check each sentence of a row of trouble against the history of a drawn cluster."""
+
+import re
+from collections import Counter
+
+from libevrpc.clock import monotonic_s
+from unit_test.center.outages.cluster import UNKNOWN
+
+_LATE_S = 6
+"""A stated age may be wrong by this, since a loss and a client's symptom take time to arrive."""
+_ATTEMPTS_MAX = 4
+"""A call that a full server refuses is tried again, and the servers count each attempt."""
+_TIME = r"[\d.]+ m?s"
+_CALLS = rf"(?:Seen by (.+?): )?(\d+) of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:, in ([\w, ]+))?(?:; (.+))?"  # noqa: E501
+_CHANGE = r"(\S+(?: \(client\))?) (started|stopped|was lost) (\d+) s ago"
+
+
+def _seconds(text):
+    number, unit = text.split()
+    return float(number) / (1000 if unit == "ms" else 1)
+
+
+def contradictions(cluster, fault_s, row):
+    """Return the parts of a row that the history contradicts, or that no check here knows."""
+    judge = _Judge(cluster, fault_s, row)
+    sentences = re.split(r"(?<=\.) (?=[A-Z\d])", row.text)
+    false = [each for each in sentences if not judge.holds(each.removesuffix("."))]
+    false += [] if judge.kind_holds() else [row.kind]
+    return [(round(monotonic_s() - fault_s), each, row) for each in false]
+
+
+class _Judge:
+    def __init__(self, cluster, fault_s, row):
+        self.cluster, self.fault_s, self.row, self.now_s = cluster, fault_s, row, monotonic_s()
+        called = re.match(r"It calls (\w+)\.", row.text)
+        self.service = called[1] if called else row.service
+        self.calls = [each for each in cluster.calls if each.service == self.service]
+        self.addresses = {at for at, name in cluster.service_at.items() if name == self.service}
+        self.losses = Counter(
+            who for _, who, what in cluster.events if what == "was lost" and who in self.addresses
+        )
+
+    def kind_holds(self):
+        kind, statuses = self.row.kind, {each.status for each in self.calls}
+        if kind in ("down", "lost", "restarting"):
+            least = {"down": len(self.addresses), "lost": 1, "restarting": 2}[kind]
+            return self.losses.total() >= least
+        if kind == "overloaded":
+            before, after = self.rate(0, self.fault_s), self.rate(self.fault_s, self.now_s)
+            return bool(self.losses) or after > 1.2 * before
+        if kind == "stuck":
+            handlers = [self.cluster.handlers[each] for each in self.addresses]
+            return any(each.locked or each.delay_s for each in handlers)
+        if kind == "short timeout":
+            usual = [e.ended_s - e.began_s for e in self.calls if e.ended_s < self.fault_s]
+            own = [e.timeout_s for e in self.calls if e.caller == self.row.service]
+            return min(own, default=60) <= 2 * max([0.05, *usual])
+        if kind == "slow":
+            return any(self.took_s(each) > 0.1 for each in self.calls)
+        return statuses > {""} or bool(statuses - {""}) or self.is_unknown_client()
+
+    def is_unknown_client(self):
+        return any(each.caller == f"{UNKNOWN} (client)" for each in self.cluster.calls)
+
+    def took_s(self, call):
+        return min(call.ended_s, self.now_s) - call.began_s
+
+    def rate(self, start_s, end_s):
+        times = [each.began_s for each in self.calls if start_s <= each.began_s < end_s]
+        return len(times) / (end_s - (start_s or min(times, default=0)))
+
+    def holds(self, sentence):
+        callers = {each.caller for each in self.calls}
+        for pattern, check in (
+            (_CALLS, self.calls_hold),
+            (r"It calls \w+", lambda: self.row.service in callers),
+            (r"Most came from (\S+)", lambda name: self.came_from(name, callers)),
+            (r"Also seen by (.+)", lambda names: self.are_some(names, callers)),
+            (r"Servers: \d+ of (\d+) \((.+)\)", self.servers_hold),
+            (r"Rate ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:, mean .+)?", self.rates_hold),
+            (r"It began about (\d+) s ago(?:, and was last seen \d+ s ago)?", self.start_holds),
+            (rf"(?:Changes before: )?((?:{_CHANGE}(?:, )?)+)(?:\d+ more)?", self.changes_hold),
+            (r"Handlers wait(?: for (\w+)\.\w+)? in (.+)", self.wait_holds),
+            (r"Origin: (\w+)\.\w+", lambda name: name in (*self.cluster.services, "Stokc")),
+            (r"They waited in a queue, or met a limit", self.has_queue),
+            (r"A handler of \S+ still runs (\d+) s after .+", self.start_holds),
+            (r"Most calls of \w+\.\w+ take over (.+?) here.+", self.some_took),
+            (r"Its servers have crashed or no longer report", lambda: bool(self.losses)),
+            (r"(\d+) servers? (?:is|are) up", lambda up: int(up) <= len(self.addresses)),
+            (r"No server of this cluster offers it", lambda: not self.addresses),
+            (r"The centers refuse it", self.is_unknown_client),
+        ):
+            if found := re.fullmatch(pattern, sentence):
+                return check(*found.groups())
+        return False
+
+    def came_from(self, name, callers):
+        return bool({name, f"{name} (client)"} & callers) or self.is_unknown_client()
+
+    @staticmethod
+    def are_some(listed, known):
+        return all(each in known or each.endswith(" more") for each in listed.split(", "))
+
+    def calls_hold(self, caller, count, total, over, status, error, timeout, methods, where):
+        if self.row.text.startswith("The centers refuse it"):
+            return status == "UNAUTHENTICATED"
+        called = re.match(r"they go to (\w+)", where or "")
+        calls = [e for e in self.cluster.calls if e.service == called[1]] if called else self.calls
+        calls = [each for each in calls if caller in (None, each.caller)]
+        if over:  # A handler may go on after its caller has left.
+            bad = [
+                e for e in calls if self.took_s(e) >= _seconds(over) or (e.status and not caller)
+            ]
+        else:
+            bad = [each for each in calls if each.status or self.took_s(each) >= each.timeout_s]
+        attempts = 1 if caller or status != "RESOURCE_EXHAUSTED" else _ATTEMPTS_MAX
+        return (
+            int(count) <= (len(bad) if attempts == 1 else attempts * len(calls))
+            and int(count) <= int(total) <= (1 if caller else _ATTEMPTS_MAX) * len(calls)
+            and (not status or not caller or any(each.status == status for each in bad))
+            and (
+                error in (None, "inherited deadline")
+                or (self.service, error) in self.cluster.raised
+            )
+            and (not timeout or _seconds(timeout) <= 1.06 * max(e.timeout_s for e in bad) + 0.001)
+            and (not methods or self.are_some(methods, {each.method for each in bad}))
+            and {*re.findall(r"127[\d.:]+", where or "")} <= self.addresses
+        )
+
+    def servers_hold(self, total, listed):
+        return int(total) <= len(self.addresses) and self.are_some(listed, self.addresses)
+
+    def rates_hold(self, now, before):
+        """A rate is that of some servers or callers in some seconds, so only its bound is known."""
+        if self.row.text.startswith("The centers refuse it"):
+            return True
+        peak = max(Counter(int(each.began_s) for each in self.calls).values())
+        return max(float(now), float(before or 0)) <= peak * (
+            _ATTEMPTS_MAX if self.is_refusing() else 2
+        )
+
+    def is_refusing(self):
+        return any(each.status == "RESOURCE_EXHAUSTED" for each in self.calls)
+
+    def start_holds(self, age):
+        return int(age) <= self.now_s - self.fault_s + _LATE_S
+
+    def changes_hold(self, text, *_):
+        return all(
+            any(
+                (who, what) == event[1:] and abs(self.now_s - int(age) - event[0]) <= _LATE_S
+                for event in self.cluster.events
+            )
+            for who, what, age in re.findall(_CHANGE, text)
+        )
+
+    def wait_holds(self, callee, place):
+        is_locked = any(self.cluster.handlers[each].locked for each in self.addresses)
+        is_callee = callee in (None, *self.cluster.services[self.service].calls)
+        return is_callee and (is_locked or "_wait_for_lock" not in place)
+
+    def has_queue(self):
+        return self.is_refusing() or self.some_took("100 ms")
+
+    def some_took(self, time):
+        return any(self.took_s(each) >= _seconds(time) or each.status for each in self.calls)

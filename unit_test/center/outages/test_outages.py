@@ -1,0 +1,63 @@
+"""In clusters that seeds draw, the trouble list begins with the guilty one and says nothing false.
+
+`OUTAGE_SEEDS=300 pytest -m "" unit_test/center/outages` runs more seeds.
+"""
+
+import json
+import os
+import random
+from collections import Counter
+
+import pytest
+
+from unit_test.center.outages import faults
+from unit_test.center.outages.cluster import Cluster
+from unit_test.center.outages.statements import contradictions
+
+pytestmark = [pytest.mark.virtual, pytest.mark.slow, pytest.mark.timeout(300)]
+
+SEEDS = int(os.environ.get("OUTAGE_SEEDS", len(faults.FAULTS)))
+LIMIT_S, LOOK_S = 30, 3
+
+
+@pytest.fixture
+def cluster(world, monkeypatch, tmp_path, seed):
+    made = Cluster(world, monkeypatch, tmp_path, random.Random(seed))
+    try:
+        made.start()
+        yield made
+    finally:
+        made.close()
+
+
+def worst_share(cluster, since_s):
+    """Return the largest share of one caller's calls that have failed."""
+    calls = [each for each in cluster.calls if each.began_s >= since_s]
+    usual = "", "NOT_FOUND"
+    failed = Counter(each.caller for each in calls if each.status not in usual)
+    all_calls = Counter(each.caller for each in calls)
+    return max((count / all_calls[name] for name, count in failed.items()), default=0)
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_the_guilty_one_comes_first(world, cluster, seed, record_property):
+    fault, draw = faults.FAULTS[seed % len(faults.FAULTS)], cluster.random
+    service = draw.choice(list(cluster.services.values()))
+    if draw.random() < 0.4:
+        long_calls = cluster.new_client("reports", 60)
+        cluster.send(long_calls, draw.choice(list(cluster.services)), 0.4, ("export",))
+        cluster.traffic.pop()  # No fault changes them.
+    for _ in range(draw.randint(5, 10)):
+        world.advance(LOOK_S)
+        assert cluster.trouble() == [], "a row before the fault"
+    began_s, guilty, false = world.now_s, fault(cluster, service), []
+    for _ in range(LIMIT_S // LOOK_S):
+        world.advance(LOOK_S)
+        rows = cluster.trouble()
+        assert guilty or rows == [], "a row in a healthy cluster"
+        false += [each for row in rows for each in contradictions(cluster, began_s, row)]
+    is_grave = worst_share(cluster, began_s) >= 0.1
+    story = f"{fault.__name__} of {guilty} in {cluster.services}"
+    record_property("outcome", json.dumps([fault.__name__, sorted(guilty), is_grave, rows, false]))
+    assert not is_grave or (rows and rows[0].service in guilty), story
+    assert false == [], story
