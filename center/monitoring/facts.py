@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from libevrpc.cluster.findings import ADDRESSES_MAX, Kind, duration, first_few, what_happened
 from libevrpc.gen.center_pb2 import Digest, Finding
 from libevrpc.observe.failure_counts import Cause
-from libevrpc.observe.oneline import counted
 
 SHORTLY_S = 120.0
 """A change is mentioned if it came at most this long before the first affected call."""
@@ -31,6 +30,11 @@ class Seen(NamedTuple):
     address: str
     finding: Finding
     digest: Digest
+
+    @property
+    def origin(self) -> str:
+        """The deepest service that the errors of a caller's finding name."""
+        return self.finding.deeper.rpartition(".")[0] or self.service
 
     @property
     def is_late(self) -> bool:
@@ -59,7 +63,13 @@ def shortly_before(changes: Sequence[Change], since_s: float) -> list[Change]:
 
 def list_changes(changes: Sequence[Change]) -> str:
     """Return some changes with their ages, and the number of the others."""
-    return ", ".join(first_few([f"{e.who} {e.what} {ago(e.age_s)}" for e in changes]))
+    return listed([f"{each.who} {each.what} {ago(each.age_s)}" for each in changes])
+
+
+def listed(names: Sequence[str]) -> str:
+    """Return the first names, and the number of the others."""
+    *first, last = first_few(names)
+    return f"{', '.join(first)} and {last}" if first else last
 
 
 def ago(age_s: float) -> str:
@@ -68,7 +78,11 @@ def ago(age_s: float) -> str:
 
 
 def describe(
-    own: Sequence[Seen], callers: Sequence[Seen], servers: int, changes: Sequence[Change]
+    own: Sequence[Seen],
+    callers: Sequence[Seen],
+    servers: int,
+    changes: Sequence[Change],
+    reader: Collection[str],
 ) -> str:
     """Return the text of a row.
 
@@ -76,9 +90,14 @@ def describe(
         own, callers: the findings of the called service's servers, and those of its callers.
         servers: how many the service has.
         changes: of its servers and these callers, at any time.
+        reader: the identities for which it is written.
     """
     seen = [*own, *callers]
-    sentences = [*_own_view(own, servers), *_callers_views(callers, names_servers=not own)]
+    sentences = [
+        *_own_view(own, servers),
+        *_wait(own, reader),
+        *_callers_views(callers, names_servers=not own),
+    ]
     if since_s := since_of(seen):
         quiet_s = min(each.finding.quiet_s for each in seen)
         last = f", and was last seen {ago(quiet_s)}" * (quiet_s >= _QUIET_S)
@@ -89,32 +108,41 @@ def describe(
 
 
 def _own_view(own: Sequence[Seen], servers: int) -> Iterator[str]:
-    """Yield what the servers have counted, by the cause with the most calls."""
-    if not own:
-        return
+    """Yield what the servers have counted."""
+    addresses = sorted({each.address for each in own})
+    if servers > 1 and own:
+        yield f"It affects {len(addresses)} of {servers} servers: {listed(addresses)}."
+    # Stuck handlers, and all findings of 0.4.0, have only a text.
+    if told := next((each for each in own if not each.finding.cause), None):
+        yield f"At {told.address}: " * (len(addresses) > 1) + told.finding.text
     by_cause = defaultdict(list)
     for each in own:
-        by_cause[each.finding.cause].append(each.finding)
-    # Stuck handlers, and all findings of 0.4.0, have only a text.
-    yield from (each.text for each in by_cause.pop("", [])[:1])
-    addresses = sorted({each.address for each in own})
-    if servers > 1:
-        yield f"Servers: {len(addresses)} of {servers} ({', '.join(first_few(addresses))})."
-    if by_cause:
-        # Failures say more than the slow calls, which include them.
-        ranked = {(cause != Cause.SLOW, _count(each)): each for cause, each in by_cause.items()}
-        findings = ranked[max(ranked)]
-        usual = max(findings, key=lambda each: each.count)
-        yield f"{_summed(findings)}."
-        if usual.cause == Cause.WAITING:
-            yield "They waited in a queue, or met a limit."
-        if usual.caller and all(each.caller == usual.caller for each in findings):
-            yield f"Most came from {usual.caller}."
-        yield from _figures(findings)
-    waits = [each.finding for each in own if each.finding.place or each.finding.deeper]
-    if wait := max(waits, key=lambda each: (each.kind == Kind.STUCK, each.count), default=None):
-        nested = f" for {wait.deeper}" * bool(wait.deeper)
-        yield f"Handlers wait{nested} in {wait.place}." if wait.place else f"Origin: {wait.deeper}."
+        if each.finding.cause:
+            by_cause[each.finding.cause].append(each.finding)
+    slow = by_cause.pop(Cause.SLOW, [])  # Failures say more, and the slow calls include them.
+    shown = sorted(by_cause.values(), key=_count, reverse=True)[:2] or [slow] * bool(slow)
+    for findings in shown:
+        queued = " They waited in a queue, or met a limit." * (findings[0].cause == Cause.WAITING)
+        yield f"{_summed(findings)}.{queued}"
+    if len(callers := {e.caller for findings in shown for e in findings}) == 1 and all(callers):
+        yield f"Their commonest caller is {callers.pop()}."
+    if shown:  # The figures before a later symptom would include the earlier one.
+        yield from _figures(max(shown, key=lambda each: max(e.since_s for e in each)))
+
+
+def _wait(own: Sequence[Seen], reader: Collection[str]) -> Iterator[str]:
+    """Yield where the handlers wait, if their server would show this reader its stacks."""
+    waits = [each for each in own if each.finding.place or each.finding.deeper]
+    if not waits:
+        return
+    *_, finding, digest = max(waits, key=lambda e: (e.finding.kind == Kind.STUCK, e.finding.count))
+    nested = f" for {finding.deeper}" * bool(finding.deeper)
+    if not finding.place:
+        yield f"Origin: {finding.deeper}."
+    elif digest.hides_stacks and not set(reader).intersection(digest.admins):
+        yield "Only the server's admins see where its handlers wait."
+    else:
+        yield f"The oldest handlers wait{nested} in {finding.place}."
 
 
 def _callers_views(callers: Sequence[Seen], names_servers: bool) -> Iterator[str]:
@@ -129,11 +157,13 @@ def _callers_views(callers: Sequence[Seen], names_servers: bool) -> Iterator[str
             yield f"Seen by {name}: {usual.text}."
             continue
         findings = [each for each in all_findings if each.cause == usual.cause]
-        yield f"Seen by {name}: {_summed(findings)}{_where(usual) * names_servers}."
+        quiet_s = min(each.quiet_s for each in findings)
+        until = f" until {ago(quiet_s)}" * (quiet_s >= _LATE_REPORT_S)
+        yield f"Seen by {name}{until}: {_summed(findings)}{_where(findings) * names_servers}."
         if names_servers or any(each.rate_has_risen for each in findings):
             yield from _figures(findings)
     if others := [name for name, _ in ranked[2:]]:
-        yield f"Also seen by {', '.join(first_few(others))}."
+        yield f"Also seen by {listed(others)}."
 
 
 def _count(findings: Sequence[Finding]) -> int:
@@ -147,17 +177,19 @@ def _summed(findings: Sequence[Finding]) -> str:
     shown.CopyFrom(usual)
     shown.over_s = min(each.over_s for each in findings)
     text = what_happened(shown, _count(findings), sum(each.calls for each in findings))
-    return f"{text}, in {', '.join(usual.methods)}" if usual.methods else text
+    methods = list(dict.fromkeys(name for each in (usual, *findings) for name in each.methods))
+    return f"{text}; methods: {listed(methods)}" if methods else text
 
 
-def _where(finding: Finding) -> str:
-    if finding.deeper:
-        return f"; they go to {finding.target}, and their origin is {finding.deeper}"
-    if not finding.addresses:
-        return "; most reached no server" * (finding.cause != Cause.SLOW)
-    others = " and perhaps others" * (len(finding.addresses) >= ADDRESSES_MAX)
-    named = ", ".join(first_few(finding.addresses))
-    return f"; at {counted(len(finding.addresses), 'server')}{others} ({named})"
+def _where(findings: Sequence[Finding]) -> str:
+    usual = max(findings, key=lambda each: each.count)
+    if usual.deeper:
+        return f"; they go to {usual.target}, and their origin is {usual.deeper}"
+    if not usual.addresses:
+        return "; no server was reached for most or all" * (usual.cause != Cause.SLOW)
+    addresses = sorted({address for each in findings for address in each.addresses})
+    others = ", and perhaps others" * (len(usual.addresses) >= ADDRESSES_MAX)
+    return f"; their errors name {listed(addresses)}{others}"
 
 
 def _figures(findings: Sequence[Finding]) -> Iterator[str]:
@@ -167,12 +199,12 @@ def _figures(findings: Sequence[Finding]) -> Iterator[str]:
     if rate := sum(each.rate for each in findings):
         is_known = all(each.rate_before for each in findings)
         before = f" (before {_rate(sum(each.rate_before for each in findings))})" * is_known
-        parts.append(f"Rate {_rate(rate)}{before}")
-    if parts and usual.mean_s:
+        parts.append(f"The rate of all methods there is {_rate(rate)}{before}")
+    if parts and usual.mean_s and usual.methods:
         before = f" (before {duration(usual.mean_before_s)})" * bool(usual.mean_before_s)
-        parts.append(f"mean latency {duration(usual.mean_s)}{before}")
+        parts.append(f"{usual.methods[0]} takes {duration(usual.mean_s)} on average{before}")
     if parts:
-        yield f"{', '.join(parts)}."
+        yield f"{'; '.join(parts)}."
 
 
 def _rate(per_s: float) -> str:

@@ -85,6 +85,7 @@ class ClusterView:
         xds_streams: int | None = None,
     ) -> None:
         self._xds_streams = xds_streams
+        self._reader: Collection[str] = ()
         self._status, self._map, self._overview = status, snapshot.map, overview
         self._clients, self._refused = clients.polls(), clients.refused
         self._survey = overview.survey(snapshot.map)
@@ -94,7 +95,7 @@ class ClusterView:
 
     def page(self, request: HttpRequest, history: History, menu: Sequence[str]) -> HttpReply:
         """Return the page that the request names."""
-        query = dict(parse_qsl(request.head.query))
+        query, self._reader = dict(parse_qsl(request.head.query)), request.names
         if request.head.path == "/targets":
             return self._targets()
         if request.head.path != "/service":
@@ -160,7 +161,7 @@ class ClusterView:
     def report(self, history: History, key: str, wanted: str = "") -> Report:
         """Return the page of the cluster, with the owners of `key`, for the filter `wanted`."""
         status = self._status
-        trouble = self._survey.trouble()
+        trouble = self._survey.trouble(self._reader)
         troubled = {each.service for each in trouble if each.service}
         traffic = {name: each.recent for name, each in self._services.items()}
         facts = {
@@ -222,8 +223,9 @@ class ClusterView:
             note += f" Arrows and findings that had no room in the reports: {left_out}."
         if dropped := self._survey.witnesses.dropped:
             note += f" Clients whose reports had no room at the centers: {dropped}."
-        rows = [(*each[:-1], each.page.removeprefix("//")) for each in trouble]
-        links = {each.page.removeprefix("//"): each.page for each in trouble}
+        pages = [self._overview.link(each.page) for each in trouble]
+        rows = [(*e[:-1], page.removeprefix("//")) for e, page in zip(trouble, pages, strict=True)]
+        links = {page.removeprefix("//"): page for page in pages}
         links |= {e.server: e.page for e in trouble if e.page.startswith(f"//{e.server}/")}
         links |= {e.service: service_url(e.service) for e in trouble if e.service in self._services}
         links = {text: self._overview.link(url) for text, url in links.items()}
@@ -342,7 +344,7 @@ class ClusterView:
             "virtual_nodes": len(slots or ()),
             "clients_here": sum(each.service == name for each in self._clients),
         }
-        trouble = [each for each in self._survey.trouble() if each.service == name]
+        trouble = [each for each in self._survey.trouble(self._reader) if each.service == name]
         summary = self._service_table("service", [name], [name] if trouble else [])
         tables = (
             *([self._trouble_table(trouble)] if trouble else []),

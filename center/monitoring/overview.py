@@ -10,7 +10,7 @@ import math
 import random
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -124,10 +124,10 @@ class Survey:
         """See `witness`."""
         return self.witness(self)
 
-    def trouble(self) -> list[Trouble]:
-        """Return what is wrong."""
+    def trouble(self, reader: Collection[str] = ()) -> list[Trouble]:
+        """Return what is wrong, for a reader with these identities."""
         down = [name for name, each in self.services.items() if each.state in (SUSPECT, LOST)]
-        return find_trouble(self.witnesses, down, self.unserved())
+        return find_trouble(self.witnesses, down, self.unserved(), reader)
 
     def add_server(self, entry: ServerEntry, report: center_pb2.ReportRequest | None) -> None:
         """Add a server of the map, with its newest figures."""
@@ -275,15 +275,15 @@ class Overview:
         """Handle `Trouble`, on another thread."""
 
         def reply() -> None:
-            deferred.reply(self._trouble_response())
+            deferred.reply(self._trouble_response(reader))
 
-        deferred = controller.defer()
+        reader, deferred = controller.identities, controller.defer()
         if not self._trouble_answers.run(reply, ANSWERS_WAITING_MAX):
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many requests for the trouble")
 
-    def _trouble_response(self) -> center_pb2.TroubleResponse:
+    def _trouble_response(self, reader: Collection[str]) -> center_pb2.TroubleResponse:
         survey = self.survey(self._snapshot().map)
-        rows, response = survey.trouble(), center_pb2.TroubleResponse()
+        rows, response = survey.trouble(reader), center_pb2.TroubleResponse()
         if len(rows) > ANSWERED_ROWS_MAX:
             text = f"{len(rows) - ANSWERED_ROWS_MAX + 1} more rows are left out."
             rows = [*rows[: ANSWERED_ROWS_MAX - 1], Trouble("", "", "", text, "cluster")]

@@ -6,19 +6,19 @@ groups those that describe the same calls, and `facts` writes their text.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from center.monitoring.client_digests import client_name
 from center.monitoring.facts import Seen, describe, list_changes, shortly_before, since_of
 from center.monitoring.service_map import service_url
+from center.monitoring.timeouts import ShortTimeouts
 from center.monitoring.witnesses import Witnesses
 from libevrpc.balancing.tags import share_of
-from libevrpc.cluster.findings import ADDRESSES_MAX, SLOW_S, SLOWER_FACTOR, Kind
+from libevrpc.cluster.findings import ADDRESSES_MAX, SLOW_S, Kind
 from libevrpc.net.addresses import UNIX_PREFIX
-from libevrpc.observe.failure_counts import INHERITED, Cause
+from libevrpc.observe.failure_counts import Cause
 from libevrpc.observe.oneline import counted
 
 Key = TypeVar("Key")
@@ -26,9 +26,9 @@ Key = TypeVar("Key")
 _RANKS = {kind: rank for rank, kind in enumerate(Kind)}
 _LATE = Kind.STUCK, Kind.OVERLOADED, Kind.SLOW
 _LOSSES = Kind.RESTARTING, Kind.LOST
-_USUAL_S_MIN, _TIGHT_FACTOR = 0.005, 1.25
-"""A timeout is short if it is hardly longer than the usual time, or than a network's delays."""
-_REPORTED_S = 8.0
+_RARE_SHARE, _RARE_CALLS, _RARE_SPAN_S = 0.02, 2, 10.0
+"""Failures that are no symptom at any one server count if, in at least this time, they are so many
+calls more than this share."""
 _STANDS_OUT = 4.0
 """A server is not named if another one has so many times its share of affected calls."""
 
@@ -68,29 +68,37 @@ class _Row:
 
 
 def find_trouble(
-    witnesses: Witnesses, down: Iterable[str], unserved: Iterable[Trouble] = ()
+    witnesses: Witnesses, down: Iterable[str], unserved: Iterable[Trouble], reader: Collection[str]
 ) -> list[Trouble]:
-    """Return the trouble, the deepest first. The services `down` have lost all servers."""
-    rows = [
-        _Row(each, Kind.DOWN, text="Its servers have crashed or no longer report.") for each in down
-    ]
-    named = {row.service for row in rows}
+    """Return the trouble, the deepest first.
+
+    Args:
+        down: the services that have lost all servers.
+        reader: the identities for which it is written.
+    """
+    text = "Its servers have crashed or no longer report."
+    named = {each: _Row(each, Kind.DOWN, text=text) for each in down}
+    rows = [*named.values()]
     rows += [
         _Row(each.service, each.kind, text=each.text, addresses=[each.server])
         for each in unserved
         if each.service not in named
     ]
     for service, kind, losses in witnesses.losses():
-        if service not in named:
-            text = f"{list_changes(losses)}."
+        if service in named:
+            named[service].text += f" {list_changes(losses)}."
+        else:
+            up = counted(witnesses.services.get(service, 0), "server is", "servers are")
+            text = f"{list_changes(losses)}. {up} up."
             rows.append(_Row(service, kind, text=text, addresses=[e.who for e in losses]))
-    return _Grouping(witnesses, rows).trouble()
+    return _Grouping(witnesses, rows, reader).trouble()
 
 
 class _Grouping:
     """Moves each finding into a row, or drops it because a deeper one describes the same calls."""
 
-    def __init__(self, witnesses: Witnesses, rows: list[_Row]) -> None:
+    def __init__(self, witnesses: Witnesses, rows: list[_Row], reader: Collection[str]) -> None:
+        self._reader = reader
         self._cluster = witnesses
         self._rows = rows
         self._seen, self._minor = witnesses.findings()
@@ -104,11 +112,13 @@ class _Grouping:
         own = (each for each in self._seen if not each.finding.deeper)
         late = {e.service for e in own if e.is_late or (e.caller and e.finding.mean_s > SLOW_S)}
         late |= {row.service for row in self._rows if row.kind == Kind.DOWN}
-        of_callers = _by(self._take(lambda each: bool(each.caller)), _origin_of)
-        for service, found in _by(self._seen, lambda each: each.service).items():
-            self._group_service(service, found, of_callers.pop(service, []), late)
-        for service, callers in of_callers.items():
-            self._group_service(service, [], callers, late)
+        of_callers = _by(self._take(lambda each: bool(each.caller)), lambda each: each.origin)
+        of_servers = _by(self._seen, lambda each: each.service)
+        minor = _by((e for e in self._minor if not e.caller), lambda each: each.service)
+        for service in {**of_servers, **of_callers, **minor}:
+            found, callers = of_servers.get(service, []), of_callers.get(service, [])
+            found += _confirmed(minor.get(service, []), found, callers)
+            self._group_service(service, found, callers, late)
         troubled = {e.service for e in self._rows if e.kind not in _LOSSES or e.callers}
         for service, found in _by(nested, lambda each: each.service).items():
             if not self._cluster.is_above(service, troubled):
@@ -129,55 +139,12 @@ class _Grouping:
     # -- what is listed under a caller ----------------------------------------------------
 
     def _group_short_timeouts(self) -> None:
-        """List the callers that leave less time than calls usually take.
-
-        Deadlines are passed on, so the topmost such caller explains the expiries below it.
-        """
-        cluster, usual_s = self._cluster, defaultdict[tuple[str, ...], float](float)
-        for each in (*self._seen, *self._minor):  # The earliest symptom has the cleanest figure.
-            if not each.caller and (found_s := each.finding.usual_s):
-                key = each.service, *each.finding.methods[:1]
-                usual_s[key] = min(usual_s[key] or found_s, found_s)
-        affected = _by((each for each in self._seen if each.caller), lambda each: each.service)
-        queuing = {e.service for e in self._seen if e.finding.cause == Cause.WAITING}
-
-        def expires_within(seen: Seen, factor: float, least_s: float = 0.0) -> bool:
-            own_s = usual_s[seen.service, *seen.finding.methods[:1]] or seen.finding.usual_s
-            return 0.0 < seen.finding.timeout_s <= max(factor * max(own_s, _USUAL_S_MIN), least_s)
-
-        def is_short(seen: Seen) -> bool:
-            if expires_within(seen, _TIGHT_FACTOR):
-                return True
-            # Such a timeout is no proof of slow calls, so the other callers decide.
-            names = {each.caller for each in affected.get(seen.service, ())}
-            is_alone = names == {seen.caller} and len(cluster.callers[seen.service]) > 1
-            return is_alone and expires_within(seen, SLOWER_FACTOR, SLOW_S)
-
-        short = self._take(is_short)
-        rows: dict[tuple[str, str], _Row] = {}
-        below: set[str] = set()
-        for each in sorted(short, key=lambda e: (-len(cluster.reach(e.service)), not e.caller)):
-            if each.caller in below or (not each.caller and each.service in below):
-                continue
-            # A server sees only the time that earlier calls and attempts have left. Its view counts
-            # for the callers that do not report, and the others need some time to do so.
-            is_unreported = each.service not in affected and each.service not in queuing
-            is_unreported &= each.finding.since_s - each.finding.quiet_s >= _REPORTED_S
-            if each.finding.detail == INHERITED or not (each.caller or is_unreported):
-                continue
-            name = each.caller or client_name(each.finding.caller or "unknown")
-            row = rows.setdefault((name, each.service), _Row(each.service, Kind.SHORT_TIMEOUT))
-            row.caller = name
-            (row.callers if each.caller else row.own).append(each)
-            below |= cluster.reach(each.service)
-        self._rows += rows.values()
-        self._take(lambda e: e.service in below and expires_within(e, SLOWER_FACTOR, SLOW_S))
-        # The handlers of a calling service pass these errors on.
-        self._take(
-            lambda e: bool(
-                e.finding.timeout_s == 0.0 and _origin_of(e) in below and e.finding.deeper
-            )
-        )
+        timeouts = ShortTimeouts(self._cluster, self._seen, self._minor)
+        self._seen = [each for each in self._seen if not timeouts.explains(each)]
+        self._minor = [each for each in self._minor if not timeouts.explains(each)]
+        for (name, service), found in timeouts.found.items():
+            own, callers = [e for e in found if not e.caller], [e for e in found if e.caller]
+            self._rows.append(_Row(service, Kind.SHORT_TIMEOUT, own, callers, name))
 
     def _group_refusals(self) -> None:
         """List refused calls under the callers, unless the servers stand out."""
@@ -189,9 +156,8 @@ class _Grouping:
                 continue
             for name, alike in _by(callers, lambda each: each.caller).items():
                 self._rows.append(_Row(service, Kind.REFUSED, [], alike, name))
-        for host, own in _by(
-            self._cluster.refused_by_centers(), lambda e: e.finding.caller
-        ).items():
+        at_centers = self._cluster.refused_by_centers()
+        for host, own in _by(at_centers, lambda each: each.finding.caller).items():
             text = "The centers refuse it."
             self._rows.append(_Row("", Kind.REFUSED, own, [], client_name(host or "unknown"), text))
 
@@ -218,12 +184,13 @@ class _Grouping:
         self, service: str, own: list[Seen], callers: list[Seen], late: set[str]
     ) -> None:
         """Make rows of a service's failures, its late calls, and what only its callers see."""
-        own = own + self._minor_like(service, own, callers)
-        rows = []
-        if failing := [each for each in own if not each.is_late]:
-            rows.append(_Row(service, Kind.FAILING, failing))
+        failing, waiting = [e for e in own if not e.is_late], [e for e in own if e.is_late]
+        rows = [_Row(service, Kind.FAILING, failing)] if failing else []
         is_above_late = self._cluster.is_above(service, late)
-        if waiting := [each for each in own if each.is_late]:
+        fails_slowly = any(each.finding.mean_s > SLOW_S for each in failing)
+        if fails_slowly and all(each.finding.cause == Cause.SLOW for each in waiting):
+            failing += waiting
+        elif waiting:
             row = _Row(service, self._kind_of_late(service, waiting), waiting)
             waits_here = any(each.finding.place and not each.finding.deeper for each in waiting)
             is_queue = all(each.finding.cause == Cause.WAITING for each in waiting)
@@ -243,23 +210,6 @@ class _Grouping:
             direct = [each for each in unexplained if each.service == service] or unexplained
             self._rows.append(_Row(service, Kind.SLOW if is_slow else Kind.DEPENDENCY, [], direct))
 
-    def _minor_like(self, service: str, own: list[Seen], callers: list[Seen]) -> list[Seen]:
-        """Return the minor findings that other servers or the callers confirm."""
-        found = []
-        minor = (e for e in self._minor if e.service == service and not e.caller)
-        for cause, alike in _by(minor, lambda each: each.finding.cause).items():
-            statuses = {each.finding.status for each in alike}
-            seen = max(
-                (e.finding.count for e in callers if e.finding.status in statuses), default=0
-            )
-            is_confirmed = 0 < seen <= 2 * sum(each.finding.count for each in alike)
-            is_own = alike[0].finding.kind not in (Kind.NESTED, Kind.REFUSING)
-            if is_own and (is_confirmed or any(each.finding.cause == cause for each in own)):
-                peers = [each for each in own + alike if each.finding.cause == cause]
-                least = max(each.finding.share for each in peers) / _STANDS_OUT
-                found += [each for each in alike if each.finding.share >= least]
-        return found
-
     def _kind_of_late(self, service: str, own: Sequence[Seen]) -> Kind:
         kinds = {each.finding.kind for each in own}
         if any(each.finding.cause == Cause.WAITING for each in own):
@@ -274,21 +224,17 @@ class _Grouping:
         cluster, seen = self._cluster, row.own + row.callers
         servers = cluster.servers.get(row.service, ())
         changes = [*cluster.changes_of(row.service), *cluster.starts_of(row.callers)]
-        if row.kind in _LOSSES:
-            changes = [each for each in changes if each.who not in row.addresses]
-        sentences = [row.text, describe(row.own, row.callers, len(servers), changes)]
+        changes = [e for e in changes if f"{e.who} {e.what}" not in row.text]
+        sentences = [row.text, describe(row.own, row.callers, len(servers), changes, self._reader)]
         if row.caller and row.service:
             sentences.insert(0, f"It calls {row.service}.")
         elif row.kind == Kind.DEPENDENCY and row.service not in cluster.services:
             sentences.insert(0, "No server of this cluster offers it.")
-        if row.kind in _LOSSES:
-            sentences.insert(
-                1, f"{counted(cluster.services[row.service], 'server is', 'servers are')} up."
-            )
         called = {*row.addresses} or {each.address for each in row.own}
         called = called or {
             a for e in row.callers if not e.finding.deeper for a in e.finding.addresses
         }
+        called = set() if row.kind == Kind.DOWN else called
         addresses = {each.address for each in row.callers} if row.caller else called
         known = [cluster.by_address[each] for each in addresses if each in cluster.by_address]
         is_canary = known and all(share_of(each.entry.tags) for each in known)
@@ -316,9 +262,20 @@ def _by(seen: Iterable[Seen], key_of: Callable[[Seen], Key]) -> dict[Key, list[S
     return groups
 
 
-def _origin_of(seen: Seen) -> str:
-    """Return the deepest service that the errors of a caller's finding name."""
-    return seen.finding.deeper.rpartition(".")[0] or seen.service
+def _confirmed(minor: list[Seen], own: list[Seen], callers: list[Seen]) -> list[Seen]:
+    """Return the minor findings of a service that add up, or that other findings confirm."""
+    found = []
+    minor = [each for each in minor if each.finding.kind not in (Kind.NESTED, Kind.REFUSING)]
+    for cause, alike in _by(minor, lambda each: each.finding.cause).items():
+        count = sum(each.finding.count for each in alike)
+        calls = sum(each.finding.rate for each in alike) * max(_RARE_SPAN_S, since_of(alike))
+        statuses = {each.finding.status for each in alike}
+        seen = max((e.finding.count for e in callers if e.finding.status in statuses), default=0)
+        peers = [each for each in own if each.finding.cause == cause]
+        if peers or 0 < seen <= 2 * count or count > _RARE_CALLS + _RARE_SHARE * calls:
+            least = max(each.finding.share for each in peers + alike) / _STANDS_OUT
+            found += [each for each in alike if each.finding.share >= least]
+    return found
 
 
 def _explains(row: _Row, seen: Seen) -> bool:

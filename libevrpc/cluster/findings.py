@@ -11,7 +11,7 @@ from libevrpc.observe.oneline import counted
 DIGEST_BYTES_MAX, CLIENT_DIGEST_BYTES_MAX = 8192, 2048
 """A center drops a longer `Digest`."""
 ADDRESSES_MAX = 8
-"""Of one `Finding`."""
+"""Of one `Finding`, and also of its methods."""
 NAMED_MAX = 3
 """A sentence names so many methods, servers or callers, and counts the others."""
 USUAL_CALLS_MIN = 20

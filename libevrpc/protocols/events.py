@@ -158,14 +158,14 @@ class PageRequest:
 
     Attributes:
         start: takes a function, the port or path of the connection's own end, whether the
-            reader is an admin, and the names in its certificate. It calls the function with the
-            page, on any thread.
+            reader is an admin, its identities, and those in its certificate. It calls the
+            function with the page, on any thread.
         answer: a step of the engine that takes the page.
         token: the one that the reader has sent.
         reader: the value of `READER_HEADER`, which nothing has checked; None without it.
     """
 
-    start: Callable[[Callable[[Any], object], int | str, bool, tuple[str, ...]], object]
+    start: Callable[..., object]
     answer: Callable[[Any], object]
     token: bytes | None = None
     reader: str | None = None

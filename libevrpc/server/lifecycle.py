@@ -22,6 +22,7 @@ from libevrpc.server.dispatch_thread import SharedPort
 from libevrpc.server.hook_owner import IN_STOP_HOOK
 from libevrpc.server.hooks import Hooks
 from libevrpc.server.membership.membership import Membership
+from libevrpc.server.monitoring.own_pages import OwnPages
 from libevrpc.server.monitoring.totals import Totals, read_totals
 from libevrpc.server.ports import Ports, Sockets, bound_addresses
 from libevrpc.server.processes.index import note_server_start
@@ -75,6 +76,7 @@ class Lifecycle:
         threads: ServerThreads,
         services: ServiceTable,
         membership: Membership,
+        own_pages: OwnPages,
     ) -> None:
         self.log_level = logging.INFO
         self._server = server
@@ -86,6 +88,7 @@ class Lifecycle:
         self._threads = threads
         self._services = services
         self._membership = membership
+        self._own_pages = own_pages
         self._threads_in_stop: set[int] = set()
         self.stop_begun = InterruptibleEvent()
         self.hurry = InterruptibleEvent()
@@ -216,7 +219,8 @@ class Lifecycle:
         from libevrpc.server.monitoring.digest import ServerDigests
 
         standing = self._membership.standing
-        return ServerDigests(self._threads, self._policy.dependencies, standing).make
+        readers = None if self._own_pages.shows_error_texts else self._server.settings.admins
+        return ServerDigests(self._threads, self._policy.dependencies, standing, readers).make
 
     def serve(self, sockets: Sockets, common: SharedPort | None = None) -> None:
         """Start the threads of this process, and register."""

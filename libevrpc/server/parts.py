@@ -123,6 +123,7 @@ class ServerParts:
             threads=self.threads,
             services=self.services,
             membership=self.membership,
+            own_pages=self.own_pages,
         )
 
     def _read_for_pages(self) -> tuple[str, Sequence[PoolThread], ServerStatistics, Standing]:

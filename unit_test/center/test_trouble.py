@@ -52,7 +52,9 @@ class Cluster:
 
     def page(self, accept="application/json"):
         head = SimpleNamespace(path="/cluster", query="", headers={"accept": accept})
-        body = self.view().page(SimpleNamespace(head=head), History(print), ["cluster"]).body
+        body = (
+            self.view().page(SimpleNamespace(head=head, names=()), History(print), ["cluster"]).body
+        )
         return json.loads(body) if "json" in accept else body.decode()
 
     def trouble(self):

@@ -46,10 +46,10 @@ class MethodPage:
 
 @dataclass(frozen=True, slots=True)
 class MonitorPage:
-    """A page for GET that differs only for admins; `PageMaker` makes it beside the loops.
+    """A page for GET that differs only by its reader; `PageMaker` makes it beside the loops.
 
     Attributes:
-        relays: it waits for another server, and differs by the names in the reader's certificate.
+        relays: it waits for another server.
     """
 
     make: Page

@@ -340,12 +340,12 @@ class Session(SessionCore):
 
         credentials = self.calls.credentials
         settings = self.calls.host.settings
-        admin = admin_among(credentials.names_with(page.token), settings.admins)
+        admin = admin_among(names := credentials.names_with(page.token), settings.admins)
         # An admin needs no proof to ask for less: it may be a center that `registry` lacks.
         if page.reader is not None and (admin or credentials.is_center_of(settings.registry)):
             admin = admin_among(map(unquote, page.reader.split()), settings.admins)
-        names = credentials.certified_names()
-        page.start(binding.poster(answer), self.local_port, bool(admin), names)
+        certified = credentials.certified_names()
+        page.start(binding.poster(answer), self.local_port, bool(admin), names, certified)
 
     def _break(self, error: ProtocolError, notified: bool = False) -> None:
         write = log.debug if isinstance(error, NotAcceptingError) else log.warning

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 _SAMPLED_MAX = 8
 """The oldest calls of a symptom, whose stacks each digest reads."""
+_ADMINS_MAX = 24
+"""So many fit into a digest. Further ones find the stacks on /rpcz."""
 _LATE = Kind.STUCK, Kind.SLOW, Kind.OVERLOADED
 
 
@@ -45,6 +47,7 @@ class ServerDigests:
     Args:
         dependencies: count the calls of its handlers, by their service.
         standing: returns how it offers its services.
+        readers: the setting `admins` if only these may see its stacks.
     """
 
     def __init__(
@@ -52,7 +55,9 @@ class ServerDigests:
         threads: ServerThreads,
         dependencies: Mapping[str, Dependencies],
         standing: Callable[[], Standing],
+        readers: Sequence[str] | None,
     ) -> None:
+        self._readers = readers
         self._threads = threads
         self._dependencies = dependencies
         self._standing = standing
@@ -83,6 +88,9 @@ class ServerDigests:
                 finding.place, finding.deeper = max(
                     places, key=places.__getitem__, default=("", "")
                 )
+        if self._places and self._readers is not None:
+            digest.hides_stacks = True
+            digest.admins.extend(map(wire_text, " ".join(self._readers).split()[:_ADMINS_MAX]))
         self._add_change(digest, now_s)
         return encode(digest, DIGEST_BYTES_MAX)
 

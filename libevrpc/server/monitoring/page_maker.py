@@ -36,14 +36,15 @@ class PageMaker:
         send: Callable[[HttpReply], object],
         port: int | str,
         is_admin: bool = False,
+        names: tuple[str, ...] = (),
         certified_names: tuple[str, ...] = (),
         relays: bool = False,
     ) -> None:
         """Call `send` with the reply, now or on another thread. `page` must not raise."""
         head = request.head
-        names = certified_names if relays else ()  # The readers of other pages share them.
-        key = head.path, head.query, head.headers.get("accept", ""), port, is_admin, names
-        request = HttpRequest(head, b"", port, is_admin, names)
+        reader = port, is_admin, names, certified_names
+        key = head.path, head.query, head.headers.get("accept", ""), reader
+        request = HttpRequest(head, b"", *reader)
 
         def make() -> None:
             until_s, reply = self._kept.get(key, (0.0, None))

@@ -6,20 +6,22 @@ import itertools
 import math
 import threading
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 
 import libevrpc
 from center import runner
 from center.centers_list import parse_centers_list
+from center.monitoring.overview import TROUBLE
+from center.monitoring.trouble import Trouble
 from center.serving.reports import Reports
 from center.serving.service import CenterService
 from libevrpc import ClientController, RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.clock import monotonic_s
 from libevrpc.config.center_settings import CenterSettings
-from libevrpc.gen.center_pb2 import ReportResponse
+from libevrpc.gen.center_pb2 import ReportResponse, TroubleRequest
 from libevrpc.registry.backends.center import call_reports
 from libevrpc.server.monitoring import stacks
+from libevrpc.server.monitoring.stacks import _place_of
 from libevrpc.system import system
 from unit_test.support.virtual.waits import wait_for_descriptor
 
@@ -28,6 +30,7 @@ SERVICES = "Carts", "Ledger", "Mailer", "Orders", "Prices", "Stock"
 CLIENTS = "gateway", "importer", "reports"
 STRANGER, UNKNOWN = "stranger", "nobody"
 """An identity that no access rule names, and one whose token no server or center knows."""
+ADMIN = "reports"
 METHODS = "read", "write"
 WORKERS, RENDER_S = 8, 0.6
 
@@ -48,9 +51,9 @@ class LoneBus:
         return True
 
 
-def _place_beside_scheduler(place_of, frame):
+def _place_beside_scheduler(frame):
     """Take the frames of virtual time for those of `threading`, which they replace."""
-    place = place_of(frame)
+    place = _place_of(frame)
     return place._replace(
         is_framework=place.is_framework or "virtual" in Path(place.file).parts[-2:]
     )
@@ -190,7 +193,7 @@ class Awaiting(Handlers):
 
 @dataclass
 class Traffic:
-    """The calls of a plain client, which arrive at random whether or not earlier ones have ended."""
+    """The calls of a plain client, which arrive at random, however long earlier ones take."""
 
     caller: Caller
     service: str
@@ -212,12 +215,13 @@ class Cluster:
         self.services, self.traffic, self.handlers, self.service_at = {}, [], {}, {}
         self.nested_timeout_s = random.choice((0.8, 1.5, 5))
         self._silent, self._threads, self._ports = set(), [], itertools.count(9000)
+        self._readers = {}
         patch.setenv("XDG_STATE_HOME", str(folder))  # Clients remember the map there.
         patch.setattr(runner, "Bus", LoneBus)
         patch.setattr(call_reports, "IMPORTED_S", 0)
         patch.setattr(system, "boottime_s", monotonic_s)
         patch.setattr(CenterService.__init__, "__defaults__", (monotonic_s,))
-        patch.setattr(stacks, "_place_of", partial(_place_beside_scheduler, stacks._place_of))
+        patch.setattr(stacks, "_place_of", _place_beside_scheduler)
         for name in ("take", "withdraw"):
             patch.setattr(Reports, name, self._unless_silent(getattr(Reports, name)))
 
@@ -262,7 +266,7 @@ class Cluster:
                 calls={each: random.choice((1, 1, 0.5)) for each in calls[name]},
                 optional={each for each in calls[name] if random.random() < 0.15},
                 missing_share=random.choice((0, 0, 0.05, 0.3)),
-                bug_share=random.choice((0, 0, 0.002)),
+                bug_share=random.choice((0, 0, 0.001)),
             )
 
     def close(self):
@@ -310,6 +314,7 @@ class Cluster:
             registry=f"center://{CENTER}",
             token_file=self.token_file(service.name, knows_all=True),
             allow={service.name: [*SERVICES, *CLIENTS]},
+            admins=[ADMIN],
             edition="0.4",
             asyncio_reads=False,
             drain_s=25,
@@ -340,5 +345,10 @@ class Cluster:
         self.world.link(server.address).disconnect()
         self.world.link(server.address).mend()
 
-    def trouble(self):
-        return self.center._overview.survey(self.center.snapshot().map).trouble()
+    def trouble(self, reader=ADMIN):
+        """Return the rows as `libevrpc status` gets them."""
+        if reader not in self._readers:
+            client = RpcClient(CENTER, token_file=self.token_file(reader))
+            self._readers[reader] = self.stack.enter_context(client).stub(TROUBLE)
+        rows = self._readers[reader].Trouble(TroubleRequest()).rows
+        return [Trouble(*(getattr(row, name) for name in Trouble._fields)) for row in rows]

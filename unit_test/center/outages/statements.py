@@ -11,7 +11,8 @@ _LATE_S = 6
 _ATTEMPTS_MAX = 4
 """A call that a full server refuses is tried again, and the servers count each attempt."""
 _TIME = r"[\d.]+ m?s"
-_CALLS = rf"(?:Seen by (.+?): )?(\d+) of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:, in ([\w, ]+))?(?:; (.+))?"  # noqa: E501
+_CALLS = rf"(?:Seen by (.+?)(?: until \d+ s ago)?: )?(\d+) of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:; methods: ([\w, ]+))?(?:; (.+))?"  # noqa: E501
+_FIGURES = r"The rate .+ is ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:; (\w+) takes (.+?) on .+)?"
 _CHANGE = r"(\S+(?: \(client\))?) (started|stopped|was lost) (\d+) s ago"
 
 
@@ -49,8 +50,7 @@ class _Judge:
             before, after = self.rate(0, self.fault_s), self.rate(self.fault_s, self.now_s)
             return bool(self.losses) or after > 1.2 * before
         if kind == "stuck":
-            handlers = [self.cluster.handlers[each] for each in self.addresses]
-            return any(each.locked or each.delay_s for each in handlers)
+            return self.is_held()
         if kind == "short timeout":
             usual = [e.ended_s - e.began_s for e in self.calls if e.ended_s < self.fault_s]
             own = [e.timeout_s for e in self.calls if e.caller == self.row.service]
@@ -74,17 +74,20 @@ class _Judge:
         for pattern, check in (
             (_CALLS, self.calls_hold),
             (r"It calls \w+", lambda: self.row.service in callers),
-            (r"Most came from (\S+)", lambda name: self.came_from(name, callers)),
+            (r"Their commonest caller is (\S+)", lambda name: self.came_from(name, callers)),
             (r"Also seen by (.+)", lambda names: self.are_some(names, callers)),
-            (r"Servers: \d+ of (\d+) \((.+)\)", self.servers_hold),
-            (r"Rate ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:, mean .+)?", self.rates_hold),
+            (r"It affects \d+ of (\d+) servers: (.+)", self.servers_hold),
+            (_FIGURES, self.figures_hold),
             (r"It began about (\d+) s ago(?:, and was last seen \d+ s ago)?", self.start_holds),
-            (rf"(?:Changes before: )?((?:{_CHANGE}(?:, )?)+)(?:\d+ more)?", self.changes_hold),
-            (r"Handlers wait(?: for (\w+)\.\w+)? in (.+)", self.wait_holds),
+            (
+                rf"(?:Changes before: )?((?:{_CHANGE}(?:, | and )?)+)(?:\d+ more)?",
+                self.changes_hold,
+            ),
+            (r"The oldest handlers wait(?: for (\w+)\.\w+)? in (.+)", self.wait_holds),
             (r"Origin: (\w+)\.\w+", lambda name: name in (*self.cluster.services, "Stokc")),
             (r"They waited in a queue, or met a limit", self.has_queue),
-            (r"A handler of \S+ still runs (\d+) s after .+", self.start_holds),
-            (r"Most calls of \w+\.\w+ take over (.+?) here.+", self.some_took),
+            (r"(?:At \S+: )?A handler of \S+ still runs (\d+) s after .+", self.start_holds),
+            (r"(?:At \S+: )?Most calls of \w+\.\w+ take over (.+?) here.+", self.some_took),
             (r"Its servers have crashed or no longer report", lambda: bool(self.losses)),
             (r"(\d+) servers? (?:is|are) up", lambda up: int(up) <= len(self.addresses)),
             (r"No server of this cluster offers it", lambda: not self.addresses),
@@ -99,7 +102,7 @@ class _Judge:
 
     @staticmethod
     def are_some(listed, known):
-        return all(each in known or each.endswith(" more") for each in listed.split(", "))
+        return all(each in known or each.endswith(" more") for each in re.split(", | and ", listed))
 
     def calls_hold(self, caller, count, total, over, status, error, timeout, methods, where):
         if self.row.text.startswith("The centers refuse it"):
@@ -130,14 +133,21 @@ class _Judge:
     def servers_hold(self, total, listed):
         return int(total) <= len(self.addresses) and self.are_some(listed, self.addresses)
 
-    def rates_hold(self, now, before):
+    def figures_hold(self, now, before, method, mean):
         """A rate is that of some servers or callers in some seconds, so only its bound is known."""
         if self.row.text.startswith("The centers refuse it"):
             return True
+        longest_s = max((self.took_s(e) for e in self.calls if e.method == method), default=0)
+        if mean and _seconds(mean) > 1.1 * longest_s + 0.001 and not self.is_held():
+            return False
         peak = max(Counter(int(each.began_s) for each in self.calls).values())
         return max(float(now), float(before or 0)) <= peak * (
             _ATTEMPTS_MAX if self.is_refusing() else 2
         )
+
+    def is_held(self):
+        handlers = [self.cluster.handlers[each] for each in self.addresses]
+        return any(each.locked or each.delay_s for each in handlers)
 
     def is_refusing(self):
         return any(each.status == "RESOURCE_EXHAUSTED" for each in self.calls)

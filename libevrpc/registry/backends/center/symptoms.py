@@ -22,7 +22,6 @@ from libevrpc.cluster.findings import (
     SLOW_S,
     SLOWER_FACTOR,
     USUAL_CALLS_MIN,
-    first_few,
 )
 from libevrpc.cluster.usage import RECENT_S
 from libevrpc.gen.center_pb2 import Finding
@@ -42,7 +41,7 @@ _LEAD_S = 5.0
 _EVIDENCE_MIN = 9.0
 """Of `_evidence`. By chance, about one comparison in 100,000 has more."""
 _COMPARED_CALLS_MIN = 8
-"""Slow calls are compared with at least so many. The fewer there are, the less is their evidence."""
+"""Slow calls are compared with at least so many. Fewer ones give less evidence."""
 _RISE = 1.3
 """A rate has risen if it is this many times the earlier one, and by four standard deviations."""
 _NAME_CHARS_MAX = 255
@@ -179,13 +178,10 @@ class Flow:
                 lasted_s = self.recent[-1].at_s - finding.quiet_s - episode.found_s
                 yield finding, lasted_s >= _LASTING_S * must_last or not must_last
             elif self._is_served and cause not in _SHARES:
-                first = next(each for each in self.recent[1:] if self._has_new(each, cause))
-                episode = self._begin(self.recent[0], first.at_s, 0)
-                yield self._finding((cause, None), episode), False
-
-    @staticmethod
-    def _has_new(step: Step, cause: Cause) -> bool:
-        return any(each.cause is cause for each in step.failures)
+                counts = [each.totals[cause, None] for each in self.recent]
+                at = counts.count(counts[0])
+                episode = self._begin(self.recent[at - 1], self.recent[at].at_s, 0)
+                yield self._finding((cause, None), episode._replace(start=self.recent[0])), False
 
     def _symptoms(self) -> Iterator[_Symptom]:
         """Yield the symptoms that at least one call of the last minute may have."""
@@ -267,6 +263,8 @@ class Flow:
             own = {e: n for e, n in failures if e.cause is cause and method in (None, e.method)}
             method = self._add_kinds(finding, own)
         _add_figures(finding, method, episode.before, (steps[0], steps[last]))
+        # Calls are counted at their end, and the trouble has begun with their start.
+        finding.since_s += finding.timeout_s or finding.over_s or finding.mean_s
         return finding
 
     def _add_kinds(self, finding: Finding, failures: Mapping[Failure, int]) -> str:
@@ -279,7 +277,7 @@ class Flow:
             return counts.most_common()
 
         methods, peers = [name for name, _ in ranked("method")], ranked("peer")
-        finding.methods.extend(first_few([wire_text(each) for each in methods if each]))
+        finding.methods.extend([wire_text(each) for each in methods if each][:ADDRESSES_MAX])
         if self._is_served:
             finding.caller = wire_text(peers[0][0]) * (2 * peers[0][1] > finding.count)
         elif peers[0][0]:
