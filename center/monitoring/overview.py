@@ -275,13 +275,14 @@ class Overview:
         """Handle `Trouble`, on another thread."""
 
         def reply() -> None:
-            deferred.reply(self._trouble_response(reader))
+            deferred.reply(self.answer_of_trouble(reader))
 
         reader, deferred = controller.identities, controller.defer()
         if not self._trouble_answers.run(reply, ANSWERS_WAITING_MAX):
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many requests for the trouble")
 
-    def _trouble_response(self, reader: Collection[str]) -> center_pb2.TroubleResponse:
+    def answer_of_trouble(self, reader: Collection[str]) -> center_pb2.TroubleResponse:
+        """Return the trouble for a status, whose reader has these identities."""
         survey = self.survey(self._snapshot().map)
         rows, response = survey.trouble(reader), center_pb2.TroubleResponse()
         if len(rows) > ANSWERED_ROWS_MAX:

@@ -72,3 +72,13 @@ def test_a_center_gets_the_departures_since_its_last_answer():
     assert not departures.within(5.0, 506.0)
     departures.expire(bool, 800.0)
     assert len(departures.within(float("inf"), 800.0)) == 2
+
+
+def test_the_history_keeps_the_reason_of_a_server_that_has_returned():
+    for goodbyes, state in (({}, LOST), ({"a:1": 9.9}, STOPPED)):
+        departures = left_at(10.0)
+        departures.note(changed_rows(map_of(), map_of("S")), 10.5)
+        assert departures.history(11.0) == []
+        departures.settle(goodbyes, 11.0)
+        assert departures.history(12.0) == [("S", "a:1", state, 2.0, True)]
+        assert departures.history(10.0 + DEPARTED_S) == []

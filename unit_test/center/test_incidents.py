@@ -139,7 +139,7 @@ def test_a_service_that_has_become_slow_everywhere_is_named_and_not_its_callers(
     world.advance(11)
     for stock in chain.stocks:
         stock.fault = "slow"
-    expected = sorted(("Stock", each.address, "slow") for each in chain.servers["Stock"])
+    expected = [("Stock", "", "slow")]
     assert within_limit(world, lambda: center.trouble() == expected), center.trouble()
 
 

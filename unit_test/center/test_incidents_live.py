@@ -32,9 +32,15 @@ def test_six_incidents_in_a_browser(browser, tmp_path, capsys):
         }
         groups = (each for chain in chains.values() for each in chain.servers.values())
         cluster.await_servers(*(server.address for group in groups for server in group))
-        guilty = {name: getattr(chain, name)() for name, chain in chains.items()}
         for chain in chains.values():
             chain.shop(pause_s=0.1)
+
+        def counted_calls():
+            rows = report(address, "/service?name=overload.Stock")["recent_calls"]
+            return min(each["calls"] or 0 for each in rows)
+
+        wait_until(lambda: counted_calls() > 30, LIMIT_S)  # Overload is a rise from this rate.
+        guilty = {name: getattr(chain, name)() for name, chain in chains.items()}
 
         def named():
             page = report(address, "/cluster")

@@ -10,16 +10,17 @@ import pytest
 from center.core.events import NodeStatus
 from center.core.map_state import MapState
 from center.core.messages import State
-from center.monitoring import service_map, trouble
+from center.monitoring import client_digests, service_map
 from center.monitoring.figures import Figures
 from center.monitoring.history import History
 from center.monitoring.monitor import ClusterView
 from center.monitoring.overview import Overview
 from center.serving.long_polls import WaitingClients
 from center.serving.served_snapshot import ServedSnapshot
+from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState
-from libevrpc.cluster.findings import DIGEST_BYTES_MAX
-from libevrpc.gen.center_pb2 import Digest, ReportRequest
+from libevrpc.cluster.findings import CLIENT_DIGEST_BYTES_MAX, DIGEST_BYTES_MAX
+from libevrpc.gen.center_pb2 import Digest, FiguresResponse, ReportRequest
 
 
 class Cluster:
@@ -41,19 +42,27 @@ class Cluster:
         self.figures.keep(address, ReportRequest(**fields))
         return address
 
+    def map(self):
+        return ClusterMap("c", 1, 1, tuple(self.entries), (), (1,))
+
+    def overview(self):
+        snapshot = ServedSnapshot({}, map=MapState.of(self.map()))
+        return Overview(lambda: snapshot, self.figures, {}, {})
+
     def view(self):
-        served = ClusterMap("c", 1, 1, tuple(self.entries), (), (1,))
+        served = self.map()
         status = NodeStatus(
             1, State.LEADING, 1, 1, 1, 1, (1, 1), 0, "c", True, (), served.servers, ""
         )
         snapshot = ServedSnapshot({}, map=MapState.of(served))
-        overview = Overview(lambda: snapshot, self.figures, {}, {})
-        return ClusterView(status, snapshot, WaitingClients(lambda: snapshot), overview)
+        return ClusterView(status, snapshot, WaitingClients(lambda: snapshot), self.overview())
 
-    def page(self, accept="application/json"):
-        head = SimpleNamespace(path="/cluster", query="", headers={"accept": accept})
+    def page(self, accept="application/json", query="", names=()):
+        head = SimpleNamespace(path="/cluster", query=query, headers={"accept": accept})
         body = (
-            self.view().page(SimpleNamespace(head=head, names=()), History(print), ["cluster"]).body
+            self.view()
+            .page(SimpleNamespace(head=head, names=names), History(print), ["cluster"])
+            .body
         )
         return json.loads(body) if "json" in accept else body.decode()
 
@@ -82,7 +91,6 @@ def test_a_cause_precedes_what_may_follow_from_it(cluster):
     cluster.add("Front", failing("A", middle), failing("A", deeper="C.get"), calls=["A"])
     assert cluster.trouble() == [("C", last, "slow"), ("A", middle, "overloaded")]
     page = cluster.page()
-    assert page["trouble"][1]["text"].endswith("follow from the trouble of C.")
     assert [each["service"] for each in page["services"]] == ["A", "C", "B", "Front"]
 
 
@@ -140,14 +148,105 @@ def test_failures_in_nested_calls_are_listed_only_without_a_cause_below(cluster)
 
 
 @pytest.mark.slow
-def test_the_page_is_bounded(cluster):
+def test_a_large_page_says_what_it_leaves_out_and_filters_first(cluster):
     for number in range(200):
         cluster.add("Many", {"kind": "stuck"})
         cluster.add(f"S{number}", {"kind": "failing"}, calls=[f"S{n}" for n in range(number % 14)])
     page = cluster.page()
-    assert (len(page["trouble"]), len(page["service_map"])) == (trouble.ROWS_MAX, 1000)
-    assert "195 more" in page["trouble"][trouble.SERVERS_NAMED_MAX]["text"]
-    assert f"of 1280 arrows and {service_map.BOXES_MAX} services" in cluster.page("text/html")
+    assert (len(page["trouble"]), len(page["service_map"])) == (201, 1280)
+    assert "200 of 200 servers: " in page["trouble"][0]["text"]
+    html = cluster.page("text/html")
+    assert f"of 1280 arrows and {service_map.BOXES_MAX} services" in html
+    assert "<small>300 of 1280</small>" in html
+    assert "S97" not in html.partition('<svg class="map')[2].partition("</svg>")[0]
+    html = cluster.page("text/html", "filter=s97")
+    assert "S97" in html.partition('<svg class="map')[2].partition("</svg>")[0]
+    rows = cluster.overview().answer_of_trouble(()).rows
+    assert (len(rows), rows[-1].text) == (50, "152 more rows are left out.")
+
+
+def test_failures_that_are_rare_at_each_server_add_up(cluster):
+    rare = {
+        "kind": "failing",
+        "cause": "error",
+        "count": 2,
+        "calls": 60,
+        "rate": 1.3,
+        "since_s": 25,
+    }
+    cluster.add("Payments", minor=[rare | {"service": "Payments"}])
+    assert cluster.trouble() == []
+    for _ in range(2):
+        cluster.add("Payments", minor=[rare | {"service": "Payments"}])
+        cluster.add("Busy", minor=[rare | {"service": "Busy", "rate": 100}])
+    assert cluster.trouble() == [("Payments", "", "failing")]
+
+
+def test_a_queue_is_overload_only_if_the_rate_has_risen_or_servers_have_left(cluster):
+    waiting = {"kind": "slow", "cause": "waiting", "count": 9, "since_s": 10}
+    server = cluster.add("S", waiting)
+    assert cluster.trouble() == [("S", server, "slow")]
+    cluster.add("S", change="was drained", change_age_s=12)
+    assert cluster.trouble() == [("S", server, "overloaded")]
+    assert "was drained 12 s ago" in cluster.page()["trouble"][0]["text"]
+
+
+def test_a_place_is_shown_only_to_those_who_may_see_the_stacks(cluster):
+    cluster.add("S", {"kind": "stuck", "place": "Vault.open"}, hides_stacks=True, admins=["ops"])
+    for names in ((), ("shop",), ("shop", "ops")):
+        assert ("Vault.open" in cluster.page("text/html", names=names)) == ("ops" in names)
+
+
+def test_a_client_that_does_not_report_has_its_short_timeout_found_by_the_servers(cluster):
+    expiry = {"kind": "slow", "cause": "deadline", "timeout_s": 0.05, "usual_s": 0.08}
+    cluster.add("S", expiry | {"since_s": 20, "caller": "10.0.0.9"})
+    late = cluster.add("T", expiry | {"since_s": 20, "timeout_s": 1})
+    assert cluster.trouble() == [("10.0.0.9 (client)", "", "short timeout"), ("T", late, "slow")]
+
+
+def claim(target, **more):
+    found = failing(target) | {"cause": "error", "count": 5, "calls": 5, "status": "UNAVAILABLE"}
+    arrow = {"service": "Orders", "target": target, "calls": 5}
+    digest = Digest(span_s=5, program="job.py", findings=[found | more], dependencies=[arrow])
+    return digest.SerializeToString()
+
+
+def test_a_client_is_named_by_its_identity_or_program_and_speaks_only_for_itself(cluster):
+    cluster.add("Stock")
+    cluster.figures.clients.keep("a:1", "1", "", claim("Stock", service="Orders", text="made up"))
+    cluster.figures.clients.keep("a:2", "2", "gateway", claim("Stock", kind="down"))
+    page = cluster.page()
+    assert {each["caller"] for each in page["service_map"]} == {
+        "gateway (client)",
+        "job.py (client)",
+    }
+    [row] = page["trouble"]
+    assert (row["service"], row["kind"]) == ("Stock", "failing dependency")
+    assert row["text"].startswith("Seen by job.py (client): 5 of 5 calls failed")
+
+
+def test_a_client_that_has_changed_its_center_counts_once(cluster):
+    cluster.figures.clients.keep("a:1", "1", "", claim("Stock"))
+    cluster.figures.take(2, FiguresResponse(clients=cluster.figures.clients.columns()))
+    cluster.figures.take(2, FiguresResponse())
+    cluster.figures.clients.keep("a:1", "1", "", claim("Mailer"))
+    assert [each[0] for each in cluster.trouble()] == ["Mailer"]
+    cluster.figures.clients.keep("a:1", "another", "", claim("Mailer"))
+    assert [each[0] for each in cluster.trouble()] == ["Mailer", "Stock"]
+
+
+def test_the_reports_of_clients_are_bounded_and_the_page_counts_the_others(cluster, monkeypatch):
+    monkeypatch.setattr(client_digests, "BYTES_MAX", 1000)
+    store = cluster.figures.clients
+    store.keep("a:0", "0", "", claim("x" * CLIENT_DIGEST_BYTES_MAX))
+    for number in range(1, 10):
+        store.keep(f"a:{number}", str(number), "", claim(f"S{number}"))
+    kept = len(cluster.trouble())
+    assert 0 < kept < 9
+    assert f"no room at the centers: {10 - kept}." in cluster.page("text/plain")
+    later_s = monotonic_s() + client_digests.KEPT_S + 1
+    monkeypatch.setattr(client_digests, "monotonic_s", lambda: later_s)
+    assert (cluster.trouble(), store.columns().dropped) == ([], 0)
 
 
 def test_names_stay_text(cluster):
@@ -171,11 +270,17 @@ def test_damaged_digests_break_no_page(cluster):
     cluster.add("S", failing("T", "a", deeper="U.m"), {"kind": "refused", "target": "T"}, calls="T")
     speed = {"service": "S", "method": "m", "most_above_s": 5, "earlier_below_s": 1}
     whole = cluster.figures.of(cluster.entries[0].address).digest
-    whole += Digest(slow=[speed], faults={"S": 3}).SerializeToString()
-    for _ in range(300):
+    facts = {"cause": "deadline", "count": 3, "methods": ["m"], "kind": "slow", "service": "S"}
+    facts |= dict.fromkeys(("timeout_s", "since_s", "rate", "mean_s", "usual_s", "quiet_s"), 1.7)
+    whole += Digest(
+        slow=[speed], faults={"S": 3}, findings=[facts], minor=[facts]
+    ).SerializeToString()
+    whole += claim("S", **facts)
+    for number in range(600):
         damaged = bytearray(whole)
         damaged[rng.randrange(len(whole))] = rng.choice([0, 127, 255, rng.randrange(256)])
         cluster.add("S", report={"digest": bytes(damaged)})
+        cluster.figures.clients.keep(f"a:{number}", str(number), f"c{number}", bytes(damaged))
     long = cluster.add("S", {"kind": "stuck", "text": "x" * DIGEST_BYTES_MAX})
     assert "<svg" in cluster.page("text/html")
     assert long not in [server for _, server, _ in cluster.trouble()]

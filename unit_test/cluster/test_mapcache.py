@@ -526,3 +526,12 @@ def test_a_full_center_is_left_alone_for_the_time_that_it_asks_for() -> None:
         center, poll = poll.center, ask(cache, now_s := cache.next_deadline_s())
         assert poll.center != center
     assert ["clients_max" in each.text for each in notes] == [True]
+
+
+def test_a_report_brings_the_next_pull_forward_only_if_a_center_has_answered() -> None:
+    cache = cache_of()
+    cache.pull_soon(0.0)
+    answer_all(cache, [MapAnswer(published(1, 1))])
+    assert pulls(cache.tick(0.5)) == []
+    cache.pull_soon(0.5)
+    assert len(pulls(cache.tick(0.5))) == 1

@@ -1,113 +1,150 @@
-"""What a server finds in given counts."""
+"""What a server or a client finds in given counts."""
 
-from collections import Counter
-from copy import deepcopy
-from dataclasses import replace
+import random
 
 import pytest
 
-from libevrpc import StatusCode
-from libevrpc.call.nested import Failure
 from libevrpc.cluster.findings import DIGEST_BYTES_MAX
 from libevrpc.gen.center_pb2 import Digest
+from libevrpc.observe.failure_counts import KINDS_MAX, Cause, Failure, FailureCounts
 from libevrpc.observe.metrics import Histogram
-from libevrpc.server.calls.history import Cause, Errors
-from libevrpc.server.monitoring.digest import Arrow, Counts, Digester
-from libevrpc.server.monitoring.watch import Stuck
+from libevrpc.registry.backends.center.digest import Counts, Digester, encode
+from libevrpc.registry.backends.center.symptoms import Reading
 
 
-class Server:
-    def __init__(self):
-        self.counts = Counts(0.0)
+class Process:
+    """Serves the methods of S, or calls them if it has a `caller`."""
+
+    def __init__(self, caller=""):
+        self.caller, self.now_s = caller, 0.0
         self.digester = Digester(0.0)
-        self.latency = Histogram()
-        self.stuck = Stuck()
+        self.latencies = {}
 
-    def run(self, seconds, good=0, bad=0, cause="UNKNOWN", took_s=0.001):
+    def run(self, seconds, good=0, bad=0, cause=Cause.ERROR, took_s=0.001, method="m"):
         """Have so many calls end in each second, and return the last digest."""
+        latency = self.latencies.setdefault(method, Histogram())
+        is_fault = cause not in (Cause.REFUSED, Cause.MISFIT, Cause.MISTAKE)
         for _ in range(seconds):
-            self.counts.ended["S"] += good + bad
-            self.counts.errors.update({Errors("S", "m", cause): bad} if bad else {})
-            for _ in range(min(good, 30)):
-                self.latency.add(took_s)
-            self.counts.durations["S", "m"] = self.latency.counts
-            self.counts = replace(self.counts, at_s=self.counts.at_s + 1)
-            digest = Digest.FromString(self.digester.digest(deepcopy(self.counts), self.stuck))
+            self.now_s += 1
+            counts = Counts(self.now_s)
+            for _ in range(good + bad):
+                latency.add(took_s() if callable(took_s) else took_s)
+            for name, each in self.latencies.items():
+                calls = sum(each.counts)
+                reading = Reading(calls, calls, calls, each.sum_s, list(each.counts))
+                counts[self.caller, "S"].readings[name] = reading
+            failure = Failure("S", method, cause, "UNKNOWN", is_fault, "KeyError", "shop")
+            counts.add_failures(self.caller, {failure: bad} if bad else {})
+            digest = self.digester.digest(counts)
         self.kinds = [each.kind for each in digest.findings]
         return digest
 
 
 @pytest.fixture
 def server():
-    made = Server()
-    made.run(75, good=1000)
+    made = Process()
+    made.run(75, good=100)
     return made
 
 
-def test_a_few_errors_among_many_calls_are_no_trouble(server):
-    assert server.run(70, good=1000, bad=40).faults["S"] == pytest.approx(40 * 65, rel=0.1)
-    assert server.kinds == []
+def test_a_few_errors_among_many_calls_are_left_to_the_center(server):
+    digest = server.run(70, good=100, bad=1)
+    assert digest.faults["S"] == pytest.approx(65, rel=0.1)
+    assert (server.kinds, [each.kind for each in digest.minor]) == ([], ["failing"])
 
 
 def test_the_good_calls_before_an_incident_do_not_hide_it_and_it_is_gone_after_a_minute(server):
-    server.run(21, good=8, bad=2)
-    assert server.kinds == ["failing"]
+    [found] = server.run(5, good=8, bad=2).findings
+    assert (found.kind, found.count, found.calls, found.detail) == ("failing", 10, 50, "KeyError")
+    assert (found.rate, found.rate_before, found.caller, found.methods) == (10, 100, "shop", ["m"])
+    assert found.since_s == pytest.approx(4, abs=0.1)
     assert (server.run(71, good=10).faults, server.kinds) == ({}, [])
 
 
+def test_a_rare_method_that_fails_is_not_hidden_by_a_busy_one(server):
+    for _ in range(4):
+        server.run(3, good=100)
+        digest = server.run(1, bad=1, method="rare")
+    assert [list(each.methods) for each in digest.findings] == [["rare"]]
+
+
 def test_an_ejected_server_is_named_as_long_as_its_trial_calls_fail(server):
-    server.run(1, good=500, bad=5)
-    server.run(3, bad=1)
+    server.run(3, bad=2)
     for _ in range(5):
         assert server.kinds == ["failing"]
         server.run(1, bad=1)
         server.run(45)
-    server.run(1, good=1)
+    server.run(20, good=10)
     assert server.kinds == []
 
 
 @pytest.mark.parametrize(
-    ("cause", "kinds", "is_fault"),
+    ("cause", "calls", "kind"),
     [
-        (Cause.OVERLOAD, ["overloaded"], True),
-        ("DEADLINE_EXCEEDED", ["slow"], True),
-        (Cause.TOKEN, ["refusing"], False),
-        (Cause.NESTED, ["failing in nested calls"], True),
+        (Cause.WAITING, 100, "slow"),
+        (Cause.WAITING, 200, "overloaded"),
+        (Cause.DEADLINE, 200, "slow"),
+        (Cause.REFUSED, 100, "refusing"),
+        (Cause.NESTED, 100, "failing in nested calls"),
     ],
 )
-def test_the_kind_follows_the_cause(server, cause, kinds, is_fault):
-    digest = server.run(21, good=1, bad=10, cause=cause)
-    assert (server.kinds, "S" in digest.faults) == (kinds, is_fault)
+def test_the_kind_follows_the_cause_and_overload_needs_more_calls(server, cause, calls, kind):
+    digest = server.run(10, good=calls - 20, bad=20, cause=cause)
+    assert (server.kinds, "S" in digest.faults) == ([kind], cause is not Cause.REFUSED)
 
 
-@pytest.mark.parametrize(("cause", "others"), [("UNKNOWN", ["failing"]), (Cause.OVERLOAD, [])])
-def test_stuck_work_explains_only_late_calls(server, cause, others):
-    server.stuck = Stuck(1, "S", "m", 9.0)
-    server.run(5, bad=10, cause=cause)
-    assert server.kinds == ["stuck", *others]
+@pytest.mark.parametrize(("before", "now", "kinds"), [(0, 4, []), (0, 8, ["refused"]), (8, 8, [])])
+def test_mistakes_count_only_if_they_are_suddenly_most_calls(before, now, kinds):
+    client = Process("client")
+    client.run(30, good=10 - before, bad=before, cause=Cause.MISTAKE)
+    client.run(10, good=10 - now, bad=now, cause=Cause.MISTAKE)
+    assert client.kinds == kinds
 
 
-def test_a_method_is_compared_with_its_past_by_its_latest_calls(server):
-    [speed] = server.run(20, good=1, took_s=0.3).slow
-    assert (speed.most_above_s, speed.earlier_below_s) == pytest.approx((0.25, 0.001))
-    assert not server.run(40, good=3).slow
+def test_a_method_is_slow_until_that_is_its_usual_time(server):
+    [found] = server.run(8, good=100, took_s=0.3).findings
+    assert (found.kind, found.over_s) == ("slow", pytest.approx(0.1))
+    assert (found.mean_s, found.mean_before_s) == pytest.approx((0.3, 0.001))
+    server.run(300, good=10, took_s=0.3)
+    assert server.kinds == ["slow"]
+    server.run(400, good=10, took_s=0.3)
+    assert server.kinds == []
 
 
-def test_long_and_broken_names_do_not_exceed_the_limit():
+def test_a_pause_is_not_slowness(server):
+    server.run(1, good=100, took_s=0.9)
+    for _ in range(10):
+        assert not server.run(1, good=100).findings
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_calls_whose_durations_vary_widely_are_not_slow(seed):
+    server, draw = Process(), random.Random(seed)
+    for _ in range(120):
+        assert not server.run(1, good=3, took_s=lambda: draw.lognormvariate(-3, 1.5)).findings
+
+
+def test_a_service_that_is_added_again_begins_anew(server):
+    server.run(5, bad=10)
+    server.latencies.clear()
+    assert not server.run(1, good=10).findings
+
+
+def test_long_and_broken_names_cost_rows_that_are_counted():
     counts = Counts(1.0)
     for number in range(64):
-        pair = "S", f"\ud800{number}" + "ü" * 5000
-        counts.arrows[pair] = Arrow(10, 10, 10, 1.0)
-        failure = Failure("a" * 5000, StatusCode.UNKNOWN, False, "b" * 500)
-        counts.failures[pair] = Counter({failure: 10})
-    encoded = Digester(0.0).digest(counts, Stuck(1, "S", "m", 9.0))
+        name = f"\ud800{number}" + "ü" * 5000
+        counts["S", name].readings["m"] = Reading(10, 10)
+        counts.add_failures("S", {Failure(name, "m", Cause.ERROR, "UNKNOWN", peer="a" * 5000): 10})
+    encoded = encode(Digester(0.0).digest(counts), DIGEST_BYTES_MAX)
+    digest = Digest.FromString(encoded)
     assert len(encoded) <= DIGEST_BYTES_MAX
-    assert Digest.FromString(encoded).findings[0].kind == "stuck"
+    assert 0 < len(digest.findings) == 128 - digest.left_out - len(digest.dependencies)
 
 
-def test_a_slow_method_stays_so_although_some_of_its_calls_are_quick(server):
-    server.run(70)
-    for number in range(30):
-        digest = server.run(1, good=1, took_s=0.3 if number % 3 else 0.001)
-        assert digest.slow or number < 8
-        server.run(3)
+def test_peers_cannot_fill_the_counts_of_failures():
+    counts = FailureCounts()
+    for number in range(1000):
+        counts.add(Failure("S", "m", Cause.ERROR, "UNKNOWN", peer=str(number)))
+    taken = counts.take()
+    assert (len(taken), taken.total(), counts.take()) == (KINDS_MAX + 1, 1000, {})

@@ -111,6 +111,13 @@ def _digest_of(service: str) -> bytes:
     return digest.SerializeToString()
 
 
+def _client_digest_of(service: str) -> bytes:
+    """Return the digest of a client whose calls succeed."""
+    digest = center_pb2.Digest(span_s=65.0, uptime_s=3600.0, program="fleet.gateway")
+    digest.dependencies.add(service="client", target=service, calls=600, timed=600, sum_s=0.9)
+    return digest.SerializeToString()
+
+
 class _Server(_Peer):
     def __init__(self, loop: Loop, number: int, address: str, service: str, drift_s: float) -> None:
         super().__init__(loop, number)
@@ -271,6 +278,7 @@ class _Client(_Peer):
     ) -> None:
         super().__init__(loop, number)
         self.request = center_pb2.PullRequest(client_id=f"client {number}", service=service)
+        self.request.digest = _client_digest_of(service)
         self.part = Part()
         self.encoded = b""  # the last whole part; a small service gets no patches
         self._asked_with: dict[int, Part] = {}  # by call: the part to which its patch applies

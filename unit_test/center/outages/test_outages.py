@@ -6,12 +6,15 @@
 import json
 import os
 import random
+import re
 from collections import Counter
 
 import pytest
 
+from center.monitoring.client_digests import ClientDigestStore
+from libevrpc.cli.main import main
 from unit_test.center.outages import faults
-from unit_test.center.outages.cluster import Cluster
+from unit_test.center.outages.cluster import ADMIN, CENTER, STRANGER, Cluster
 from unit_test.center.outages.statements import contradictions
 
 pytestmark = [pytest.mark.virtual, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -61,3 +64,41 @@ def test_the_guilty_one_comes_first(world, cluster, seed, record_property):
     record_property("outcome", json.dumps([fault.__name__, sorted(guilty), is_grave, rows, false]))
     assert not is_grave or (rows and rows[0].service in guilty), story
     assert false == [], story
+
+
+def status(capsys, cluster, *options):
+    code = main(["status", CENTER, "--token-file", cluster.token_file(ADMIN), *options])
+    return code, capsys.readouterr().out
+
+
+@pytest.mark.parametrize("seed", [3])
+def test_the_status_lists_lost_and_stuck_servers_and_can_fail_on_them(world, cluster, capsys):
+    world.advance(10)
+    assert status(capsys, cluster, "--check", "--trouble")[0] == 0
+    service = next(each for each in cluster.services.values() if len(each.servers) > 1)
+    lost, stuck = (each.address for each in service.servers[:2])
+    cluster.crash(service.servers[0])
+    cluster.handlers[stuck].locked["read"] = world.now_s + 60
+    world.advance(20)
+    assert status(capsys, cluster, "--check")[0] == 0
+    code, line = status(capsys, cluster, "--check", "--trouble")
+    assert (code, line.partition(";")[0]) == (1, f"trouble in {service.name} at {stuck}: stuck")
+    shown = status(capsys, cluster)[1]
+    assert re.search(f"{lost} +LOST", shown)
+    assert re.search(f"{stuck} +STUCK", shown)
+    values = json.loads(status(capsys, cluster, "--json")[1])
+    assert (values["stuck"], [each["address"] for each in values["lost"]]) == ([stuck], [lost])
+    assert "_wait_for_lock" in cluster.trouble()[0].text
+    assert "_wait_for_lock" not in cluster.trouble(STRANGER)[0].text
+
+
+@pytest.mark.parametrize("seed", [4])
+def test_a_client_sends_further_requests_only_for_a_symptom(world, cluster, monkeypatch):
+    reports, keep = [], ClientDigestStore.keep
+    monkeypatch.setattr(ClientDigestStore, "keep", lambda *given: reports.append(keep(*given)))
+    world.advance(40)
+    assert len(reports) <= 5 * len(cluster.traffic)
+    cluster.traffic[0].service = "Stokc"
+    cluster.traffic[0].caller.timeout_s = 0.5
+    world.advance(6)
+    assert cluster.trouble()[0].service == "Stokc"

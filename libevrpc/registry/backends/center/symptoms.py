@@ -75,7 +75,7 @@ class Step:
         readings: by method; `Flow` adds their sum under None.
         failures: since the step before.
         running: the ages of the calls that have not ended, by method.
-        is_kept: it is one of the regular steps. The others stay only beside failures.
+        is_kept: it is one of the regular steps. The others stay only beside symptoms.
         totals: of the failures so far; `Flow` sets them.
     """
 
@@ -147,8 +147,9 @@ class Flow:
         for failure, count in step.failures.items():
             step.totals[failure.cause, None] += count
             step.totals[failure.cause, failure.method] += count
+        step.is_kept |= not last.of(None).begun and step.of(None).begun > 0  # Rates begin here.
         last.running = {}
-        if not (last.is_kept or last.failures or step.failures):
+        if not (last.is_kept or last.failures or step.failures or self._episodes):
             steps.pop()
         steps.append(step)
         while steps[1].at_s <= minute_s - RECENT_S:
