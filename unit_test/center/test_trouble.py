@@ -158,9 +158,9 @@ def test_a_large_page_says_what_it_leaves_out_and_filters_first(cluster):
     html = cluster.page("text/html")
     assert f"of 1280 arrows and {service_map.BOXES_MAX} services" in html
     assert "<small>300 of 1280</small>" in html
-    assert "S97" not in html.partition('<svg class="map')[2].partition("</svg>")[0]
+    assert "S97" not in html.partition("<svg width=")[2].partition("</svg>")[0]
     html = cluster.page("text/html", "filter=s97")
-    assert "S97" in html.partition('<svg class="map')[2].partition("</svg>")[0]
+    assert "S97" in html.partition("<svg width=")[2].partition("</svg>")[0]
     rows = cluster.overview().answer_of_trouble(()).rows
     assert (len(rows), rows[-1].text) == (50, "152 more rows are left out.")
 

@@ -98,7 +98,6 @@ def test_a_client_sends_further_requests_only_for_a_symptom(world, cluster, monk
     monkeypatch.setattr(ClientDigestStore, "keep", lambda *given: reports.append(keep(*given)))
     world.advance(40)
     assert len(reports) <= 5 * len(cluster.traffic)
-    cluster.traffic[0].service = "Stokc"
-    cluster.traffic[0].caller.timeout_s = 0.5
-    world.advance(6)
-    assert cluster.trouble()[0].service == "Stokc"
+    cluster.traffic[0].caller.timeout_s = 0.001
+    world.advance(7)
+    assert [row.service for row in cluster.trouble()] == [cluster.traffic[0].caller.name]
