@@ -95,7 +95,7 @@ class ClusterView:
 
     def page(self, request: HttpRequest, history: History, menu: Sequence[str]) -> HttpReply:
         """Return the page that the request names."""
-        query, self._reader = dict(parse_qsl(request.head.query)), request.names
+        query, self._reader = dict(parse_qsl(request.head.query)), request._names_
         if request.head.path == "/targets":
             return self._targets()
         if request.head.path != "/service":

@@ -70,10 +70,12 @@ class Relay:
         path = f"/{page}" + f"?filter={quote(wanted)}" * bool(wanted)
         direct = HttpReply(307, b"", (("Location", f"//{address}{path}"),))
         # The center's certificate must not admit a reader whom the server would turn away.
-        if not request.certified_names:
+        if not request._certified_names_:
             return direct
         try:
-            report = _report_of(self._fetch(address, path, request.certified_names), address, page)
+            report = _report_of(
+                self._fetch(address, path, request._certified_names_), address, page
+            )
         except (HttpError, ConfigError, ValueError, RecursionError) as error:
             if getattr(error.__context__, "verify_code", 0) == _WRONG_NAME:
                 return direct  # A certificate from another authority names the server's host.

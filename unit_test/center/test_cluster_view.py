@@ -135,7 +135,7 @@ def service_page(monkeypatch):
         head = SimpleNamespace(
             path="/service", query="name=S", headers={"accept": "application/json"}
         )
-        page = json.loads(view.page(SimpleNamespace(head=head), None, []).body)
+        page = json.loads(view.page(SimpleNamespace(head=head, _names_=()), None, []).body)
         return page["servers"][0] | page["recent_calls"][0]
 
     return rows

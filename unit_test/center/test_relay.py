@@ -269,7 +269,7 @@ def test_a_silent_or_foreign_server_is_a_502(site, monkeypatch):
 
     def read(address):
         head = SimpleNamespace(query=f"address={address}&page=rpcz")
-        reply = center.page(HttpRequest(head, b"", certified_names=("ops",)))
+        reply = center.page(HttpRequest(head, b"", _certified_names_=("ops",)))
         assert reply.status == 502
         return reply.body.decode()
 

@@ -60,7 +60,7 @@ def test_a_stream_is_never_idempotent():
 @pytest.mark.parametrize(("left_s", "expected"), [(4, (4, 10)), (10, (10, 0)), (11, (10, 0))])
 def test_only_an_earlier_deadline_is_inherited(left_s, expected, monkeypatch, clock):
     monkeypatch.setattr("libevrpc.client.options.monotonic_s", clock)
-    served = SimpleNamespace(entry=SimpleNamespace(dependencies=Dependencies()))
+    served = SimpleNamespace(entry=SimpleNamespace(dependencies=Dependencies()), arrived_s=0)
     scope = SimpleNamespace(call=served, inherited=lambda: (clock() + left_s, {}))
     options = parse(Rig().new_options(pass_deadline=True), scope=scope)
     assert (options.timeout_s, options.own_timeout_s) == expected

@@ -71,15 +71,15 @@ class HttpRequest:
         body: the complete body.
         port: the server's port or socket path. It is set only for the built-in monitoring pages.
         is_admin: whether the reader is in the setting `admins`. It is set only for these too.
-        names, certified_names: the reader's identities, and those in its certificate; likewise.
     """
 
     head: HttpHead
     body: bytes
     port: int | str = 0
     is_admin: bool = False
-    names: tuple[str, ...] = ()
-    certified_names: tuple[str, ...] = ()
+    # The reader's identities, and those in its certificate. They are set for the same pages.
+    _names_: tuple[str, ...] = ()
+    _certified_names_: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
