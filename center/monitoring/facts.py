@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple, TypeVar
 
-from libevrpc.cluster.findings import ADDRESSES_MAX, Kind, duration, first_few, what_happened
+from libevrpc.cluster.findings import (
+    ADDRESSES_MAX,
+    LATE_KINDS,
+    Kind,
+    duration,
+    first_few,
+    what_happened,
+)
 from libevrpc.gen.center_pb2 import Digest, Finding
 from libevrpc.observe.failure_counts import Cause
+
+Item = TypeVar("Item")
+Key = TypeVar("Key")
 
 SHORTLY_S = 120.0
 """A change is mentioned if it came at most this long before the first affected call."""
@@ -39,8 +48,7 @@ class Seen(NamedTuple):
     @property
     def is_late(self) -> bool:
         """Whether its calls are slow, wait, or run out of time."""
-        finding = self.finding
-        return finding.kind in (Kind.STUCK, Kind.SLOW, Kind.OVERLOADED) or finding.timeout_s > 0.0
+        return self.finding.kind in LATE_KINDS or self.finding.timeout_s > 0.0
 
 
 class Change(NamedTuple):
@@ -51,9 +59,18 @@ class Change(NamedTuple):
     what: str
 
 
+def grouped(items: Iterable[Item], key_of: Callable[[Item], Key]) -> dict[Key, list[Item]]:
+    """Return the items by their keys, in their order."""
+    groups: dict[Key, list[Item]] = {}
+    for each in items:
+        groups.setdefault(key_of(each), []).append(each)
+    return groups
+
+
 def since_of(seen: Sequence[Seen]) -> float:
-    """Return the age of the first affected call; 0 if the reporters do not know it."""
-    return max((each.finding.since_s for each in seen), default=0.0)
+    """Return the age of the first affected call; 0 if unknown. A claim yields to any server."""
+    of_servers = [each for each in seen if each.address and each.finding.since_s]
+    return max((each.finding.since_s for each in of_servers or seen), default=0.0)
 
 
 def shortly_before(changes: Sequence[Change], since_s: float) -> list[Change]:
@@ -115,10 +132,7 @@ def _own_view(own: Sequence[Seen], servers: int) -> Iterator[str]:
     # Stuck handlers, and all findings of 0.4.0, have only a text.
     if told := next((each for each in own if not each.finding.cause), None):
         yield f"At {told.address}: " * (len(addresses) > 1) + told.finding.text
-    by_cause = defaultdict(list)
-    for each in own:
-        if each.finding.cause:
-            by_cause[each.finding.cause].append(each.finding)
+    by_cause = grouped((e.finding for e in own if e.finding.cause), lambda each: each.cause)
     slow = by_cause.pop(Cause.SLOW, [])  # Failures say more, and the slow calls include them.
     shown = sorted(by_cause.values(), key=_count, reverse=True)[:2] or [slow] * bool(slow)
     for findings in shown:
@@ -147,9 +161,8 @@ def _wait(own: Sequence[Seen], reader: Collection[str]) -> Iterator[str]:
 
 def _callers_views(callers: Sequence[Seen], names_servers: bool) -> Iterator[str]:
     """Yield what the callers with the most affected calls have counted."""
-    by_name = defaultdict(list)
-    for each in callers:
-        by_name[each.caller].append(each.finding)
+    groups = grouped(callers, lambda each: each.caller)
+    by_name = {name: [each.finding for each in group] for name, group in groups.items()}
     ranked = sorted(by_name.items(), key=lambda each: (-_count(each[1]), each[0]))
     for name, all_findings in ranked[:2]:
         usual = max(all_findings, key=lambda each: (each.cause != Cause.SLOW, each.count))
@@ -158,8 +171,8 @@ def _callers_views(callers: Sequence[Seen], names_servers: bool) -> Iterator[str
             continue
         findings = [each for each in all_findings if each.cause == usual.cause]
         quiet_s = min(each.quiet_s for each in findings)
-        until = f" until {ago(quiet_s)}" * (quiet_s >= _LATE_REPORT_S)
-        yield f"Seen by {name}{until}: {_summed(findings)}{_where(findings) * names_servers}."
+        when = f" as of {ago(quiet_s)}" * (quiet_s >= _LATE_REPORT_S)
+        yield f"Seen by {name}{when}: {_summed(findings)}{_where(findings) * names_servers}."
         if names_servers or any(each.rate_has_risen for each in findings):
             yield from _figures(findings)
     if others := [name for name, _ in ranked[2:]]:
@@ -186,7 +199,7 @@ def _where(findings: Sequence[Finding]) -> str:
     if usual.deeper:
         return f"; they go to {usual.target}, and their origin is {usual.deeper}"
     if not usual.addresses:
-        return "; no server was reached for most or all" * (usual.cause != Cause.SLOW)
+        return "; most of them have reached no server" * (usual.cause != Cause.SLOW)
     addresses = sorted({address for each in findings for address in each.addresses})
     others = ", and perhaps others" * (len(usual.addresses) >= ADDRESSES_MAX)
     return f"; their errors name {listed(addresses)}{others}"
@@ -199,7 +212,7 @@ def _figures(findings: Sequence[Finding]) -> Iterator[str]:
     if rate := sum(each.rate for each in findings):
         is_known = all(each.rate_before for each in findings)
         before = f" (before {_rate(sum(each.rate_before for each in findings))})" * is_known
-        parts.append(f"The rate of all methods there is {_rate(rate)}{before}")
+        parts.append(f"Calls of all methods come at {_rate(rate)}{before}")
     if parts and usual.mean_s and usual.methods:
         before = f" (before {duration(usual.mean_before_s)})" * bool(usual.mean_before_s)
         parts.append(f"{usual.methods[0]} takes {duration(usual.mean_s)} on average{before}")

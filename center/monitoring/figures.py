@@ -243,6 +243,18 @@ def digest_in(report: ReportRequest | None) -> Digest | None:
     return None if report is None else decode_digest(report.digest)
 
 
+def without_hidden_places(encoded: bytes) -> bytes:
+    """Return a report without the stack frames that only its server's admins may see."""
+    report = ReportRequest.FromString(encoded)
+    if (digest := digest_in(report)) is None or not digest.hides_stacks:
+        return encoded
+    digest.ClearField("admins")
+    for finding in (*digest.findings, *digest.minor):
+        finding.ClearField("place")
+    report.digest = digest.SerializeToString()
+    return report.SerializeToString()
+
+
 def decode_digest(encoded: bytes) -> Digest | None:
     """Return a digest; None if it is empty or invalid."""
     try:

@@ -366,7 +366,7 @@ class ClusterView:
             self._departed(name),
             *self._key_tables(name, servers),
         )
-        return Report(f"Service {name}", facts, tables, {"name": name})
+        return Report(f"Service {name}", facts, tables, ("name", name))
 
     def _key_tables(self, name: str, servers: Iterable[ServerEntry]) -> list[Table]:
         served, overview = self._map or MapState(), self._overview

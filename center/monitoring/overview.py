@@ -30,6 +30,7 @@ from center.monitoring.figures import (
     digest_in,
     rates_in,
     recent_calls_in,
+    without_hidden_places,
 )
 from center.monitoring.keys import Holds
 from center.monitoring.pacing import paced
@@ -54,6 +55,7 @@ from libevrpc.clock import boottime_s, monotonic_s
 from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.cluster.findings import DIGEST_BYTES_MAX, Kind
 from libevrpc.gen import center_pb2
+from libevrpc.net.addresses import certifies_any, host_of
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.failure_counts import Cause
 from libevrpc.observe.failures import get_logger
@@ -111,18 +113,18 @@ class Survey:
     """All services at one moment, the servers that send a digest, and the slots without one.
 
     Attributes:
-        witness: returns all that was reported, which only pages and the status need.
+        collect: returns all that was reported, which only pages and the status need.
     """
 
-    witness: Callable[[Survey], Witnesses]
+    collect: Callable[[Survey], Witnesses]
     unserved: Callable[[], Iterable[Trouble]]
     services: dict[str, ServiceSummary] = field(default_factory=dict)
     digests: list[Digested] = field(default_factory=list)
 
     @cached_property
     def witnesses(self) -> Witnesses:
-        """See `witness`."""
-        return self.witness(self)
+        """See `collect`."""
+        return self.collect(self)
 
     def trouble(self, reader: Collection[str] = ()) -> list[Trouble]:
         """Return what is wrong, for a reader with these identities."""
@@ -189,6 +191,7 @@ class Overview:
         self._refusals = b""
         self._snapshot = snapshot
         self._exchange = Exchange(others, credentials, tls_optional)
+        self._hosts = [host_of(each) for each in others.values()]
         self._planner = planner
         self._holds = Holds()
         self._weight_log = WeightLog()
@@ -284,7 +287,8 @@ class Overview:
     def answer_of_trouble(self, reader: Collection[str]) -> center_pb2.TroubleResponse:
         """Return the trouble for a status, whose reader has these identities."""
         survey = self.survey(self._snapshot().map)
-        rows, response = survey.trouble(reader), center_pb2.TroubleResponse()
+        rows = survey.trouble(reader)
+        response = center_pb2.TroubleResponse(count=len(rows))
         if len(rows) > ANSWERED_ROWS_MAX:
             text = f"{len(rows) - ANSWERED_ROWS_MAX + 1} more rows are left out."
             rows = [*rows[: ANSWERED_ROWS_MAX - 1], Trouble("", "", "", text, "cluster")]
@@ -305,11 +309,13 @@ class Overview:
 
         def reply() -> None:
             figures = self._own_figures(request.departed_within_s)
+            if certificate.get("x509_pem_cert") and not certifies_any(certificate, self._hosts):
+                figures.reports[:] = list(map(without_hidden_places, paced(figures.reports)))
             if request.with_clients:
                 figures.clients.CopyFrom(self.figures.clients.columns())
             deferred.reply(figures)
 
-        deferred = controller.defer()
+        certificate, deferred = controller.auth_context(), controller.defer()
         if not self._answers.run(reply, ANSWERS_WAITING_MAX):
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many requests for the figures")
 

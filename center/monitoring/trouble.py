@@ -8,27 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from center.monitoring.client_digests import client_name
-from center.monitoring.facts import Seen, describe, list_changes, shortly_before, since_of
+from center.monitoring.facts import Seen, describe, grouped, list_changes, shortly_before, since_of
 from center.monitoring.service_map import service_url
 from center.monitoring.timeouts import ShortTimeouts
 from center.monitoring.witnesses import Witnesses
 from libevrpc.balancing.tags import share_of
-from libevrpc.cluster.findings import ADDRESSES_MAX, SLOW_S, Kind
+from libevrpc.cluster.findings import ADDRESSES_MAX, FAILURES_MIN, LATE_KINDS, SLOW_S, TLS, Kind
 from libevrpc.net.addresses import UNIX_PREFIX
 from libevrpc.observe.failure_counts import Cause
 from libevrpc.observe.oneline import counted
 
-Key = TypeVar("Key")
-
 _RANKS = {kind: rank for rank, kind in enumerate(Kind)}
-_LATE = Kind.STUCK, Kind.OVERLOADED, Kind.SLOW
 _LOSSES = Kind.RESTARTING, Kind.LOST
 _RARE_SHARE, _RARE_CALLS, _RARE_SPAN_S = 0.02, 2, 10.0
 """Failures that are no symptom at any one server count if, in at least this time, they are so many
 calls more than this share."""
+_NEARLY_ALL = 0.9
 _STANDS_OUT = 4.0
 """A server is not named if another one has so many times its share of affected calls."""
 
@@ -112,27 +110,30 @@ class _Grouping:
         own = (each for each in self._seen if not each.finding.deeper)
         late = {e.service for e in own if e.is_late or (e.caller and e.finding.mean_s > SLOW_S)}
         late |= {row.service for row in self._rows if row.kind == Kind.DOWN}
-        of_callers = _by(self._take(lambda each: bool(each.caller)), lambda each: each.origin)
-        of_servers = _by(self._seen, lambda each: each.service)
-        minor = _by((e for e in self._minor if not e.caller), lambda each: each.service)
+        of_callers = grouped(self._take(lambda each: bool(each.caller)), lambda each: each.origin)
+        of_servers = grouped(self._seen, lambda each: each.service)
+        minor = grouped((e for e in self._minor if not e.caller), lambda each: each.service)
+        earlier = grouped(self._rows, lambda row: row.service)
         for service in {**of_servers, **of_callers, **minor}:
             found, callers = of_servers.get(service, []), of_callers.get(service, [])
             found += _confirmed(minor.get(service, []), found, callers)
-            self._group_service(service, found, callers, late)
+            self._group_service(service, found, callers, earlier.get(service, []), late)
         troubled = {e.service for e in self._rows if e.kind not in _LOSSES or e.callers}
-        for service, found in _by(nested, lambda each: each.service).items():
+        for service, found in grouped(nested, lambda each: each.service).items():
             if not self._cluster.is_above(service, troubled):
                 self._rows.append(_Row(service, Kind.NESTED, found))
 
         def rank(row: _Row) -> tuple[object, ...]:
             is_above = not row.caller and self._cluster.is_above(row.service, troubled)
-            return is_above, _RANKS.get(Kind(row.kind), 0), row.caller or row.service
+            # Anybody who reaches a port can fail a handshake, so such rows hide no other outage.
+            is_anonymous = {each.finding.status for each in row.own + row.callers} == {TLS}
+            return is_anonymous, is_above, _RANKS.get(Kind(row.kind), 0), row.caller or row.service
 
         return [self._written(row) for row in sorted(self._rows, key=rank)]
 
     def _take(self, is_wanted: Callable[[Seen], bool]) -> list[Seen]:
         """Remove some of the findings that have no row yet, and return them."""
-        groups = _by(self._seen, is_wanted)
+        groups = grouped(self._seen, is_wanted)
         self._seen = groups.get(False, [])
         return groups.get(True, [])
 
@@ -149,15 +150,15 @@ class _Grouping:
     def _group_refusals(self) -> None:
         """List refused calls under the callers, unless the servers stand out."""
         refusals = self._take(lambda each: each.finding.kind in (Kind.REFUSED, Kind.REFUSING))
-        for service, group in _by(refusals, lambda each: each.service).items():
+        for service, group in grouped(refusals, lambda each: each.service).items():
             own, callers = [e for e in group if not e.caller], [e for e in group if e.caller]
             if not callers or self._servers_stand_out(service, callers):
-                self._rows.append(_Row(service, Kind.REFUSING, own, callers))
+                self._rows.append(_Row(service, _kind_of(group, Kind.REFUSING), own, callers))
                 continue
-            for name, alike in _by(callers, lambda each: each.caller).items():
-                self._rows.append(_Row(service, Kind.REFUSED, [], alike, name))
+            for name, alike in grouped(callers, lambda each: each.caller).items():
+                self._rows.append(_Row(service, _kind_of(alike, Kind.REFUSED), [], alike, name))
         at_centers = self._cluster.refused_by_centers()
-        for host, own in _by(at_centers, lambda each: each.finding.caller).items():
+        for host, own in grouped(at_centers, lambda each: each.finding.caller).items():
             text = "The centers refuse it."
             self._rows.append(_Row("", Kind.REFUSED, own, [], client_name(host or "unknown"), text))
 
@@ -171,17 +172,23 @@ class _Grouping:
         if len(names) > 1 and names >= cluster.callers[service]:
             return True
         if len(refusers) < len(cluster.servers[service]):
-            count = sum(each.finding.count or 3 * len(refusers) for each in callers)
-            # Few refusals reach only some servers by chance.
-            return count >= 3 * len(refusers) and max(e.finding.share for e in callers) < 0.9
+            enough = FAILURES_MIN * len(refusers)  # Fewer reach only some servers by chance.
+            count = sum(each.finding.count or enough for each in callers)
+            return count >= enough and max(e.finding.share for e in callers) < _NEARLY_ALL
         starts = shortly_before(cluster.changes_of(service), since_of(callers))
         started_s = max((e.age_s for e in starts if e.who in refusers), default=0.0)
+        # The servers are new only beside callers that are at least twice as old.
         return 0.0 < 2.0 * started_s < min(each.digest.uptime_s for each in callers)
 
     # -- what is listed under a service ---------------------------------------------------
 
     def _group_service(
-        self, service: str, own: list[Seen], callers: list[Seen], late: set[str]
+        self,
+        service: str,
+        own: list[Seen],
+        callers: list[Seen],
+        earlier: list[_Row],
+        late: set[str],
     ) -> None:
         """Make rows of a service's failures, its late calls, and what only its callers see."""
         failing, waiting = [e for e in own if not e.is_late], [e for e in own if e.is_late]
@@ -196,12 +203,13 @@ class _Grouping:
             is_queue = all(each.finding.cause == Cause.WAITING for each in waiting)
             if row.kind != Kind.SLOW or not is_above_late or (waits_here and not is_queue):
                 rows.append(row)
-        earlier = [row for row in self._rows if row.service == service]
         self._rows += rows
         unexplained = []
         for each in callers:
             found = next((row for row in rows + earlier if _explains(row, each)), None)
-            if found is None and not (each.is_late and is_above_late):
+            # Its origin is only the last call of a handler, which may have lost its time earlier.
+            is_victim = is_above_late or self._cluster.is_above(each.service, late - {service})
+            if found is None and not (each.is_late and is_victim):
                 unexplained.append(each)
             elif found is not None and each.service == service and not found.caller:
                 found.callers.append(each)
@@ -216,7 +224,7 @@ class _Grouping:
             changes = shortly_before(self._cluster.changes_of(service), since_of(own))
             if sum(self._cluster.effect_on_capacity(each) for each in changes) < 0:
                 kinds.add(Kind.OVERLOADED)
-        return next((each for each in _LATE if each in kinds), Kind.SLOW)
+        return next((each for each in LATE_KINDS if each in kinds), Kind.SLOW)
 
     # -- the text -------------------------------------------------------------------------
 
@@ -255,18 +263,17 @@ class _Grouping:
         return service_url(row.service) if row.service in self._cluster.services else "cluster"
 
 
-def _by(seen: Iterable[Seen], key_of: Callable[[Seen], Key]) -> dict[Key, list[Seen]]:
-    groups: dict[Key, list[Seen]] = {}
-    for each in seen:
-        groups.setdefault(key_of(each), []).append(each)
-    return groups
+def _kind_of(refusals: Iterable[Seen], kind: Kind) -> Kind:
+    """Return `kind`, unless nobody has refused these calls."""
+    are_mistakes = all(each.finding.cause == Cause.MISTAKE for each in refusals)
+    return Kind.SUDDEN_ERRORS if are_mistakes else kind
 
 
 def _confirmed(minor: list[Seen], own: list[Seen], callers: list[Seen]) -> list[Seen]:
     """Return the minor findings of a service that add up, or that other findings confirm."""
     found = []
     minor = [each for each in minor if each.finding.kind not in (Kind.NESTED, Kind.REFUSING)]
-    for cause, alike in _by(minor, lambda each: each.finding.cause).items():
+    for cause, alike in grouped(minor, lambda each: each.finding.cause).items():
         count = sum(each.finding.count for each in alike)
         calls = sum(each.finding.rate for each in alike) * max(_RARE_SPAN_S, since_of(alike))
         statuses = {each.finding.status for each in alike}

@@ -31,7 +31,7 @@ _EFFECTS = {_STARTED: 1, _LOST: -1, _STOPPED: -1, "was drained": -1, "became not
 
 @dataclass
 class Witnesses:
-    """See the module.
+    """The reports of servers, clients and centers, with their indexes.
 
     Attributes:
         digests: of the servers that send one.

@@ -37,6 +37,8 @@ class Kind(StrEnum):
     REFUSING = "refusing"
     SHORT_TIMEOUT = "short timeout"
     """This caller's calls run out of time, although they are not far slower than before."""
+    SUDDEN_ERRORS = "sudden errors"
+    """Most calls suddenly end with an error that is otherwise normal, such as NOT_FOUND."""
     OVERLOADED = "overloaded"
     SLOW = "slow"
     RESTARTING = "restarting"
@@ -44,6 +46,10 @@ class Kind(StrEnum):
     DEPENDENCY = "failing dependency"
     NESTED = "failing in nested calls"
     """Its calls fail in their own calls, although few of those fail."""
+
+
+LATE_KINDS = Kind.STUCK, Kind.OVERLOADED, Kind.SLOW
+"""The kinds of calls that take too long, the worst first."""
 
 
 def is_failing(failures: float, calls: float) -> bool:

@@ -345,14 +345,16 @@ class TroubleRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class TroubleResponse(_message.Message):
-    __slots__ = ("rows", "stuck", "lost")
+    __slots__ = ("rows", "stuck", "lost", "count")
     ROWS_FIELD_NUMBER: _ClassVar[int]
     STUCK_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
     rows: _containers.RepeatedCompositeFieldContainer[TroubleView]
     stuck: _containers.RepeatedScalarFieldContainer[str]
     lost: _containers.RepeatedCompositeFieldContainer[DepartedServer]
-    def __init__(self, rows: _Optional[_Iterable[_Union[TroubleView, _Mapping]]] = ..., stuck: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ...) -> None: ...
+    count: int
+    def __init__(self, rows: _Optional[_Iterable[_Union[TroubleView, _Mapping]]] = ..., stuck: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ..., count: _Optional[int] = ...) -> None: ...
 
 class TroubleView(_message.Message):
     __slots__ = ("service", "server", "kind", "text", "page")

@@ -8,7 +8,9 @@ resolves a name.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_address
 
 from libevrpc.errors import ConfigError
 
@@ -36,6 +38,20 @@ _OCTET = "(?:25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])"
 _IPV4 = re.compile(rf"({_OCTET}(?:\.{_OCTET}){{3}}):([1-9][0-9]{{0,4}})")
 """An IPv4 address and its port in canonical form: nearly every address of a cluster map."""
 _EXAMPLES = "host:port, [v6]:port or unix:///path"
+
+
+def certifies_any(auth_context: Mapping[str, list[bytes]], hosts: Iterable[str]) -> bool:
+    """Return True if a peer's certificate names one of these hosts, without a wildcard."""
+    addresses = {ip_address(each.decode()) for each in auth_context.get("peer_ip", ())}
+    names = {each.decode().lower() for each in auth_context.get("peer_dns", ())}
+
+    def is_named(host: str) -> bool:
+        try:
+            return ip_address(host) in addresses
+        except ValueError:
+            return host.lower().removesuffix(".") in names
+
+    return any(map(is_named, hosts))
 
 
 def host_of(address: str) -> str:

@@ -300,7 +300,7 @@ class AcceptedSocket(TlsSocket):
 
     def fail(self, error: ssl.SSLError) -> bytes:
         """See `TlsSocket.fail`; a failed handshake is only logged."""
-        self._server.warn(self._peer, str(_error(error).strerror))
+        self._server.warn(self._peer, str(_error(error).strerror), is_refusal=not self._shaken)
         if self._shaken:
             return super().fail(error)
         # Read on until the client closes: a reset would destroy the alert on its way there.
@@ -382,10 +382,15 @@ class ServerTls:
         """Warn from now on when the certificate is near its end. Called once, at the start."""
         self.expiry.start(loop)
 
-    def warn(self, peer: str, cause: str) -> None:
-        """Count a failure, and log it unless its cause was logged recently. OpenSSL has few."""
-        detail = cause.removeprefix("TLS: ")
-        self.failures.add(Failure("", "", Cause.REFUSED, "TLS", False, detail, host_of(peer)))
+    def warn(self, peer: str, cause: str, is_refusal: bool = False) -> None:
+        """Log a failure, unless its cause was logged recently. OpenSSL has a fixed set of them.
+
+        Args:
+            is_refusal: it has turned a caller away, and so counts for the trouble list.
+        """
+        if is_refusal:
+            detail = cause.removeprefix("TLS: ").partition(": use https")[0]
+            self.failures.add(Failure("", "", Cause.REFUSED, "TLS", False, detail, host_of(peer)))
         if self._warnings[cause].due(monotonic_s()):
             log.warning("refused peer=%s: %s", peer, cause)
 

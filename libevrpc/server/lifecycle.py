@@ -218,8 +218,9 @@ class Lifecycle:
         """Return a function that makes the digest of each report to a center."""
         from libevrpc.server.monitoring.digest import ServerDigests
 
-        standing = self._membership.standing
-        readers = None if self._own_pages.shows_error_texts else self._server.settings.admins
+        standing, settings = self._membership.standing, self._server.settings
+        is_open = settings.monitor_pages and self._own_pages.shows_error_texts
+        readers = None if is_open else settings.admins
         return ServerDigests(self._threads, self._policy.dependencies, standing, readers).make
 
     def serve(self, sockets: Sockets, common: SharedPort | None = None) -> None:

@@ -7,7 +7,7 @@ import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from http.client import HTTPSConnection
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,17 +15,21 @@ import pytest
 from launch.process import HOST, free_ports
 
 from center.embed import CenterNode
-from center.monitoring import relay
+from center.monitoring import overview, relay
+from center.monitoring.exchange import OVERVIEW
 from center.monitoring.overview import Survey
 from center.monitoring.trouble import Trouble
 from libevrpc import HttpReply, RpcClient, RpcServer
 from libevrpc.cli.keys import certificates
 from libevrpc.cli.main import main
 from libevrpc.config.center_settings import CenterSettings
+from libevrpc.gen.center_pb2 import FiguresRequest
+from libevrpc.net.addresses import certifies_any
 from libevrpc.protocols.http.messages import HttpRequest
 from libevrpc.protocols.http.pages import READER_HEADER
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.monitoring import page_maker
+from libevrpc.server.server import parts_of
 from libevrpc.system import system
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -36,6 +40,9 @@ HOSTILE = "<script>alert(1)</script>"
 class Stock:
     async def wait_for_lock(self):
         await asyncio.Event().wait()
+
+    def hold(self):
+        threading.Event().wait(3)
 
     def fail(self):
         raise ValueError(HOSTILE)
@@ -54,7 +61,10 @@ def get(reader, address, path, accept="application/json", **headers):
         connection.request("GET", path, headers={"Accept": accept, **headers})
         reply = connection.getresponse()
         return SimpleNamespace(
-            status=reply.status, text=reply.read().decode(), location=reply.getheader("Location")
+            status=reply.status,
+            text=reply.read().decode(),
+            location=reply.getheader("Location"),
+            kind=reply.getheader("Content-Type"),
         )
 
 
@@ -126,6 +136,50 @@ def test_only_an_admin_sees_stacks_even_while_pages_are_kept(site, monkeypatch):
         assert secrets_in(reply) == (reader == "ops",) * 2
 
 
+def test_only_centers_get_the_frames_in_the_reports(site, monkeypatch):
+    # As if a second center ran on this host.
+    monkeypatch.setattr(overview, "certifies_any", lambda proved, _: certifies_any(proved, [HOST]))
+    site.start_center()
+    server = site.serve(allow={"Stock": "ops"})
+    hidden = RpcServer(
+        f"{HOST}:0", config="keys/stock/libevrpc.ini", drain_s=0, allow=(), monitor_pages=False
+    )
+    hidden.add_object(Stock())
+    for each in (server, site.stack.enter_context(hidden)):
+        client = site.stack.enter_context(RpcClient(each.address, config="keys/ops/libevrpc.ini"))
+        futures = [client.future("Stock.hold", timeout_s=0.2) for _ in range(4)]
+        assert all(future.exception() for future in futures)
+
+    def frames_for(reader):
+        files = {
+            "tls_cert_file": f"keys/{reader}/tls.pem",
+            "tls_key_file": f"keys/{reader}/tls.key",
+        }
+        with RpcClient(site.center, tls_ca_file="keys/ops/ca.pem", **files) as client:
+            figures = client.stub(OVERVIEW).Figures(FiguresRequest())
+        return sum(b"Stock.hold (" in each for each in figures.reports)
+
+    wait_until(lambda: frames_for("center-1") == 2)
+    assert frames_for("guest") == 0
+    assert "Stock.hold (" not in get("guest", site.center, "/cluster").text
+    assert "Stock.hold (" in get("ops", site.center, "/cluster").text
+
+
+def test_a_plaintext_caller_has_a_row_and_a_probe_has_none(site):
+    site.start_center()
+    server = site.serve()
+    tls = parts_of(server).threads.tls
+    counted = []
+    tls.failures = SimpleNamespace(add=counted.append, take=dict)
+    with closing(HTTPConnection(server.address, timeout=WAIT_S)) as probe:
+        probe.request("GET", "/health")
+        assert probe.getresponse().status == 400
+    assert counted == []
+    with RpcClient(server.address) as client:
+        assert client.future("Stock.fail").exception()
+    assert counted[0].detail == "plaintext, and this port requires TLS"
+
+
 def test_the_header_gives_nothing_to_anyone_but_a_listed_center(site):
     keygen("identity keys/center-2 --centers later")
     site.start_center()
@@ -162,7 +216,8 @@ def test_links_lead_to_the_relay_and_its_pages_keep_text_as_text(site, monkeypat
     server = site.serve_busily()
     link = f"server?address={server.address}&amp;page="
     stuck = Trouble("Stock", server.address, "stuck", "stuck", f"//{server.address}/rpcz")
-    monkeypatch.setattr(Survey, "trouble", lambda _: [stuck])
+    monkeypatch.setattr(Survey, "trouble", lambda *_: [stuck])
+    wait_until(lambda: f"{link}status" in get("ops", site.center, "/cluster", "text/html").text)
     for path in ("/cluster", "/service?name=Stock"):
         page = get("ops", site.center, path, "text/html").text
         assert f'href="{link}status"' in page
@@ -170,10 +225,9 @@ def test_links_lead_to_the_relay_and_its_pages_keep_text_as_text(site, monkeypat
         assert f'href="//{server.address}' not in page
     main(["status", site.center, "--config", "keys/ops/libevrpc.ini", "--check", "--json"])
     assert f"https://{site.center}/{link.replace('&amp;', '&')}rpcz" in capsys.readouterr().out
-    page = site.relayed("ops", server, accept="text/html").text
-    assert (HOSTILE in page, "&lt;script&gt;alert" in page) == (False, True)
-    assert "wait_for_lock (center/test_relay.py:" in page.partition("<td><div>")[2]
-    assert f'name="address" value="{server.address}"><input type="hidden" name="page"' in page
+    page = site.relayed("ops", server, accept="text/html")
+    assert (page.kind, HOSTILE in page.text) == ("text/plain; charset=utf-8", True)
+    assert "wait_for_lock (center/test_relay.py:" in page.text
     assert "Stock/fail" in site.relayed("guest", server, "status", accept="text/plain").text
 
 
@@ -224,15 +278,10 @@ def test_bad_answers_are_a_502(site):
     server.pages.add("/rpcz", lambda _: answer)
     for answer, cause in (  # noqa: B007 - the page reads it
         (HttpReply(302, b"", (("Location", "/status"),)), "status 302"),
-        (HttpReply.text(200, "no JSON"), "Expecting value"),
-        (HttpReply.json(200, {'"><i>': 1}), "not the JSON of a page"),
-        (HttpReply.json(200, {"rows": [{}]}), "not the JSON of a page"),
         (HttpReply.json(200, {"a": "x" * relay.LIMITS.body_bytes_max}), "more than"),
     ):
         reply = site.relayed("ops", server)
         assert (reply.status, cause in reply.text) == (502, True), reply.text
-    answer = HttpReply.json(200, {"running_calls": [{"state": "STUCK"}]})
-    assert '<tr class="alarm">' in site.relayed("ops", server, accept="text/html").text
 
 
 def test_a_frozen_server_delays_no_other_page(site, monkeypatch):
@@ -244,7 +293,7 @@ def test_a_frozen_server_delays_no_other_page(site, monkeypatch):
     def fetch(*_):
         asked.set()
         free.wait(2 * WAIT_S)
-        return {"state": "SERVING"}
+        return b"{}"
 
     monkeypatch.setattr(relay.Relay, "_fetch", fetch)
     with ThreadPoolExecutor(1) as pool:
@@ -268,7 +317,7 @@ def test_a_silent_or_foreign_server_is_a_502(site, monkeypatch):
     center = relay.Relay(settings, lambda: SimpleNamespace(has_server=bool))
 
     def read(address):
-        head = SimpleNamespace(query=f"address={address}&page=rpcz")
+        head = SimpleNamespace(query=f"address={address}&page=rpcz", headers={})
         reply = center.page(HttpRequest(head, b"", _certified_names_=("ops",)))
         assert reply.status == 502
         return reply.body.decode()

@@ -61,7 +61,7 @@ class Cluster:
         head = SimpleNamespace(path="/cluster", query=query, headers={"accept": accept})
         body = (
             self.view()
-            .page(SimpleNamespace(head=head, names=names), History(print), ["cluster"])
+            .page(SimpleNamespace(head=head, _names_=names), History(print), ["cluster"])
             .body
         )
         return json.loads(body) if "json" in accept else body.decode()

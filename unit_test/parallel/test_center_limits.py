@@ -92,7 +92,9 @@ def test_one_request_gets_the_last_place_for_an_overview(monkeypatch, busy_threa
     monkeypatch.setattr(overview, "ANSWERS_WAITING_MAX", OnePlace())
     monkeypatch.setattr(overview, "SerialThread", lambda name: busy_thread)
     made = overview.Overview(lambda: ServedSnapshot({}), figures.Figures(10.0), {}, {})
-    controller = SimpleNamespace(defer=lambda: SimpleNamespace(reply=bool), identities=())
+    controller = SimpleNamespace(
+        defer=lambda: SimpleNamespace(reply=bool), identities=(), auth_context=dict
+    )
 
     def is_refused(_):
         with suppress(RpcError):

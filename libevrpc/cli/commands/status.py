@@ -189,7 +189,8 @@ def _trouble_problems(trouble: center_pb2.TroubleResponse | None) -> list[str]:
     if trouble is None:  # A check must not pass for want of an answer.
         return ["no center has sent the trouble list"]
     named = [f"trouble in {_heading(row)}" for row in trouble.rows[:NAMED_MAX]]
-    return named + ["more trouble"] * (len(trouble.rows) > NAMED_MAX)
+    more = (trouble.count or len(trouble.rows)) - NAMED_MAX
+    return named + [f"{more} more in the trouble list"] * (more > 0)
 
 
 def _heading(row: center_pb2.TroubleView) -> str:

@@ -93,13 +93,13 @@ class Report:
     """What a page shows.
 
     Attributes:
-        subject: the parameters of the query that name what the page is about, and their values.
+        subject: the parameter of the query that names what the page is about, and its value.
     """
 
     title: str
     facts: Mapping[str, Any]
     tables: Sequence[Table]
-    subject: Mapping[str, str] | None = None
+    subject: tuple[str, str] | None = None
 
 
 def filter_of(request: HttpRequest) -> str:
@@ -196,11 +196,11 @@ def _line(chart: Chart) -> str:
     )
 
 
-def _form(name: str, query: Mapping[str, str], kept: Mapping[str, str] | None = None) -> str:
+def _form(name: str, query: Mapping[str, str], kept: tuple[str, str] | None = None) -> str:
     value = escape(query.get(name, ""))
     box = f'<input id="{name}" name="{name}" value="{value}" autocapitalize="off">'
-    for key, text in (kept or {}).items():
-        box += f'<input type="hidden" name="{key}" value="{escape(text)}">'
+    if kept is not None:
+        box += f'<input type="hidden" name="{kept[0]}" value="{escape(kept[1])}">'
     return f'<form action="#{name}"><label>{_label(name)} {box}</label><button>Show</button></form>'
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from ipaddress import ip_address
 from math import inf
 
 from libevrpc.config.credentials import Tokens
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
+from libevrpc.net.addresses import certifies_any
 from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.engine import TokenPlace
 from libevrpc.protocols.events import Head, Request
@@ -139,19 +139,9 @@ class PeerCredentials:
 
     def is_center_of(self, registry: str) -> bool:
         """Return True if the peer's certificate names the host of a center in this setting."""
-        proved = self.properties()
-        addresses = {ip_address(each.decode()) for each in proved.get("peer_ip", ())}
-        names = {each.decode().lower() for each in proved.get("peer_dns", ())}
-
-        def is_proved(host: str) -> bool:
-            try:
-                return ip_address(host) in addresses
-            except ValueError:
-                return host.removesuffix(".") in names
-
         targets = parse_targets(registry) if registry.strip() else ()
         centers = (end for each in targets if each.scheme == "center" for end in each.endpoints)
-        return any(is_proved(each.host) for each in centers)
+        return certifies_any(self.properties(), (each.host for each in centers))
 
     def properties_for(self, head: Head) -> dict[str, list[bytes]]:
         """Return the `properties`, but never a forwarding server's certificate as a caller's."""

@@ -44,8 +44,9 @@ class TlsCheck:
         text = "plaintext, and this port requires TLS: use https, or set tls_ca_file"
         text += " (LIBEVRPC_CLIENT_TLS_CA_FILE, or [client] in the file of --config;"
         text += " a server that registers reads [server])"
-        self._tls.warn(transport.peer, text)
-        if refusal := connection_refusal(data, text):
+        refusal = connection_refusal(data, text)  # A probe or a browser speaks no RPC protocol.
+        self._tls.warn(transport.peer, text, is_refusal=bool(refusal))
+        if refusal:
             transport.send(refusal)
         elif b" HTTP/1." in data.partition(b"\n")[0] and data[:3].isupper():
             transport.send(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from libevrpc.call.nested import Dependencies
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.findings import DIGEST_BYTES_MAX, SLOW_S, Kind
+from libevrpc.cluster.findings import DIGEST_BYTES_MAX, LATE_KINDS, SLOW_S, Kind
 from libevrpc.gen.center_pb2 import Digest, Finding
 from libevrpc.observe.failure_counts import Cause
 from libevrpc.registry.backends.center.digest import Counts, Digester, encode
@@ -28,7 +28,6 @@ _SAMPLED_MAX = 8
 """The oldest calls of a symptom, whose stacks each digest reads."""
 _ADMINS_MAX = 24
 """So many fit into a digest. Further ones find the stacks on /rpcz."""
-_LATE = Kind.STUCK, Kind.SLOW, Kind.OVERLOADED
 
 
 def read_failures(threads: ServerThreads, now_s: float) -> Counts:
@@ -81,7 +80,7 @@ class ServerDigests:
             digest.findings.insert(0, _stuck_finding(stuck))
         earlier, self._places = self._places, {}
         for finding in (*digest.findings, *digest.minor):
-            if finding.kind in _LATE and not finding.target:
+            if finding.kind in LATE_KINDS and not finding.target:
                 key = finding.service, finding.cause
                 places = self._places[key] = earlier.get(key, Counter())
                 places.update(self._sample(finding, calls, stuck, now_s))

@@ -2,6 +2,7 @@
 
 import re
 from collections import Counter
+from math import inf
 
 from libevrpc.clock import monotonic_s
 from unit_test.center.outages.cluster import UNKNOWN
@@ -11,8 +12,8 @@ _LATE_S = 6
 _ATTEMPTS_MAX = 4
 """A call that a full server refuses is tried again, and the servers count each attempt."""
 _TIME = r"[\d.]+ m?s"
-_CALLS = rf"(?:Seen by (.+?)(?: until \d+ s ago)?: )?(\d+) of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:; methods: ([\w, ]+))?(?:; (.+))?"  # noqa: E501
-_FIGURES = r"The rate .+ is ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:; (\w+) takes (.+?) on .+)?"
+_CALLS = rf"(?:Seen by (.+?)(?: as of \d+ s ago)?: )?(\d+) of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:; methods: ([\w, ]+))?(?:; (.+))?"  # noqa: E501
+_FIGURES = r"Calls of .+ at ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:; (\w+) takes (.+?) on .+)?"
 _CHANGE = r"(\S+(?: \(client\))?) (started|stopped|was lost) (\d+) s ago"
 
 
@@ -42,7 +43,7 @@ class _Judge:
         )
 
     def kind_holds(self):
-        kind, statuses = self.row.kind, {each.status for each in self.calls}
+        kind = self.row.kind
         if kind in ("down", "lost", "restarting"):
             least = {"down": len(self.addresses), "lost": 1, "restarting": 2}[kind]
             return self.losses.total() >= least
@@ -57,7 +58,12 @@ class _Judge:
             return min(own, default=60) <= 2 * max([0.05, *usual])
         if kind == "slow":
             return any(self.took_s(each) > 0.1 for each in self.calls)
-        return statuses > {""} or bool(statuses - {""}) or self.is_unknown_client()
+        late = {each.status for each in self.calls if each.ended_s >= self.fault_s}
+        if kind == "sudden errors":
+            return "NOT_FOUND" in late
+        if kind in ("refused", "refusing"):
+            return bool(late & {"PERMISSION_DENIED", "UNAUTHENTICATED"}) or self.is_unknown_client()
+        return bool(late - {"", "NOT_FOUND"})
 
     def is_unknown_client(self):
         return any(each.caller == f"{UNKNOWN} (client)" for each in self.cluster.calls)
@@ -78,7 +84,7 @@ class _Judge:
             (r"Also seen by (.+)", lambda names: self.are_some(names, callers)),
             (r"It affects \d+ of (\d+) servers: (.+)", self.servers_hold),
             (_FIGURES, self.figures_hold),
-            (r"It began about (\d+) s ago(?:, and was last seen \d+ s ago)?", self.start_holds),
+            (r"It began about (\d+) s ago(?:, and was last seen (\d+) s ago)?", self.span_holds),
             (
                 rf"(?:Changes before: )?((?:{_CHANGE}(?:, | and )?)+)(?:\d+ more)?",
                 self.changes_hold,
@@ -118,7 +124,7 @@ class _Judge:
             bad = [each for each in calls if each.status or self.took_s(each) >= each.timeout_s]
         attempts = 1 if caller or status != "RESOURCE_EXHAUSTED" else _ATTEMPTS_MAX
         return (
-            int(count) <= (len(bad) if attempts == 1 else attempts * len(calls))
+            0 < int(count) <= (len(bad) if attempts == 1 else attempts * len(calls))
             and int(count) <= int(total) <= (1 if caller else _ATTEMPTS_MAX) * len(calls)
             and (not status or not caller or any(each.status == status for each in bad))
             and (
@@ -154,6 +160,12 @@ class _Judge:
 
     def start_holds(self, age):
         return int(age) <= self.now_s - self.fault_s + _LATE_S
+
+    def span_holds(self, age, last):
+        """If the calls fail to this day, the row must not say that this has ended."""
+        recent = [e for e in self.calls if self.now_s - int(last or 0) + _LATE_S < e.ended_s < inf]
+        goes_on = last and len(recent) > 10 and all(each.status for each in recent)
+        return self.start_holds(age) and not (goes_on and self.row.kind == "failing")
 
     def changes_hold(self, text, *_):
         return all(

@@ -101,3 +101,13 @@ def test_a_client_sends_further_requests_only_for_a_symptom(world, cluster, monk
     cluster.traffic[0].caller.timeout_s = 0.001
     world.advance(7)
     assert [row.service for row in cluster.trouble()] == [cluster.traffic[0].caller.name]
+
+
+@pytest.mark.parametrize("seed", [4])
+def test_a_short_job_reports_when_it_closes_its_client(world, cluster):
+    job = cluster.new_client("importer", 0.05)
+    for _ in range(3):
+        assert job.start("Stokc", "read").exception()
+    assert cluster.trouble() == []
+    job.client.close()
+    assert "Seen by importer (client): 3 of 3 calls failed" in cluster.trouble()[0].text

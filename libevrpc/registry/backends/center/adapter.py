@@ -99,6 +99,7 @@ class CenterResolver(CenterThread):
         self._reports = CallReports(monotonic_s())
         self.calls = self._reports.calls
         self._is_check_posted = False
+        self._answered_pull: Pull | None = None
 
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
         """See `Resolver.start`: a stored map is passed on at once."""
@@ -132,6 +133,7 @@ class CenterResolver(CenterThread):
         """See `Resolver.close`."""
         try:
             self._wait_for_check()
+            self._send_last_report()
         finally:
             self._checked.set()
             self.end()
@@ -152,11 +154,29 @@ class CenterResolver(CenterThread):
             self._wait_for_check()
         self._flush()
 
+    def _can_wait(self) -> bool:
+        """Return True if an answer can arrive while this thread waits."""
+        is_needed = on_any_loop() or threading.current_thread() is self.thread
+        return self.open_link is not None and not is_needed
+
+    def _send_last_report(self) -> None:
+        """Report the last calls, or a job that ends between two pulls would never be seen."""
+        answered, pull = threading.Event(), self._answered_pull
+
+        def send(pull: Pull) -> None:
+            assert self.link is not None
+            request = replace(pull, wait_s=0.0).request(self._client_id, self._service)
+            request.digest = self._reports.report(monotonic_s(), is_last=True)
+            answer = center_pb2.PullResponse
+            self.link.ask(pull.center, "Pull", request, answer, _HURRY_S, lambda *_: answered.set())
+
+        if pull is not None and self._reports.owes_report() and self._can_wait():
+            self.post(lambda: send(pull))
+            answered.wait(_HURRY_S)
+
     def _wait_for_check(self) -> None:
         """Let the first round end, or a program that is quicker would keep a lost cluster's map."""
-        if self.open_link is None or on_any_loop() or threading.current_thread() is self.thread:
-            return  # no answer could arrive
-        if self._checked.wait(_HURRY_S):
+        if not self._can_wait() or self._checked.wait(_HURRY_S):
             return
         self.post(lambda: self._do(self._cache.hurry(monotonic_s())))
         if not self._checked.wait(_CHECK_S) and self._cache.round_may_count(monotonic_s()):
@@ -245,7 +265,7 @@ class CenterResolver(CenterThread):
         def take(response: center_pb2.PullResponse | None, error: str) -> None:
             answer = _pull_answer(pull, response, error)
             if isinstance(answer, MapAnswer) and response is not None:
-                self._others = tuple(response.services)
+                self._others, self._answered_pull = tuple(response.services), pull
             self._do(self._cache.answered(pull.number, answer, monotonic_s()))
             self._pass_on()  # the map may be confirmed now
 

@@ -8,7 +8,7 @@ from math import inf
 
 from libevrpc.call.nested import Dependencies
 from libevrpc.clock import IMPORTED_S
-from libevrpc.cluster.findings import CLIENT_DIGEST_BYTES_MAX
+from libevrpc.cluster.findings import CLIENT_DIGEST_BYTES_MAX, FAILURES_MIN
 from libevrpc.registry.backends.center.digest import Counts, Digester, encode
 from libevrpc.registry.backends.center.symptoms import wire_text
 
@@ -34,6 +34,7 @@ class CallReports:
         self._made_s = self._sent_s = now_s
         self._started_s = IMPORTED_S
         self._encoded = b""
+        self._sent_calls = 0
         self._symptoms: set[tuple[str, str]] = set()
         self._sent_symptoms = self._symptoms
 
@@ -49,9 +50,17 @@ class CallReports:
         pause_s = CHANGE_S if has_changed else REPEAT_S if self._symptoms else inf
         return now_s - self._sent_s >= pause_s
 
-    def report(self, now_s: float) -> bytes:
+    def owes_report(self) -> bool:
+        """Return True if the last report lacks enough calls for a symptom. Any thread."""
+        return self._count_calls() - self._sent_calls >= FAILURES_MIN
+
+    def _count_calls(self) -> int:
+        return sum(sum(e.latency.counts) + e.untimed for e in self.calls.copy().values())
+
+    def report(self, now_s: float, is_last: bool = False) -> bytes:
         """Return the encoded `Digest` for a request; it is empty without recent calls."""
-        self._update(now_s)
+        self._sent_calls = self._count_calls()
+        self._update(now_s + _SPAN_MIN_S * is_last)  # The last one cannot wait for a new span.
         self._sent_s, self._sent_symptoms = now_s, self._symptoms
         return self._encoded
 

@@ -177,7 +177,7 @@ class Flow:
                 finding = self._finding(symptom, episode)
                 must_last = cause is Cause.SLOW or (cause is Cause.REFUSED and self._is_served)
                 lasted_s = self.recent[-1].at_s - finding.quiet_s - episode.found_s
-                yield finding, lasted_s >= _LASTING_S * must_last or not must_last
+                yield finding, not must_last or lasted_s >= _LASTING_S
             elif self._is_served and cause not in _SHARES:
                 counts = [each.totals[cause, None] for each in self.recent]
                 at = counts.count(counts[0])
