@@ -11,9 +11,8 @@ from libevrpc.observe.failure_counts import INHERITED, Cause, Failure, FailureCo
 from libevrpc.observe.metrics import Histogram
 
 TARGETS_MAX = 512
-"""The methods that one caller's calls are counted for. Further ones are counted by their service
-under the method `OTHERS`, and after as many services under that service."""
-OTHERS = "(others)"
+"""The methods that one caller's calls are counted for. Further ones share the label `OTHERS`."""
+OTHERS = "(others).(others)"
 _REFUSAL_CODES = StatusCode.INVALID_ARGUMENT, StatusCode.UNAUTHENTICATED, StatusCode.UNIMPLEMENTED
 _IDENTITY_REFUSALS = {
     StatusCode.PERMISSION_DENIED: re.compile(r" may not call \S+$"),
@@ -121,8 +120,5 @@ class Dependencies(dict[str, Dependency]):
         with self._lock:
             if label in self:  # Another thread has added it, perhaps as the last one that fits.
                 return self[label]
-            if len(self) >= TARGETS_MAX:
-                label = f"{label.rpartition('.')[0]}.{OTHERS}"
-            if len(self) >= 2 * TARGETS_MAX and label not in self:
-                label = f"{OTHERS}.{OTHERS}"
+            label = label if len(self) < TARGETS_MAX else OTHERS
             return self.setdefault(label, Dependency(label, self.failures))

@@ -284,3 +284,15 @@ def test_damaged_digests_break_no_page(cluster):
     long = cluster.add("S", {"kind": "stuck", "text": "x" * DIGEST_BYTES_MAX})
     assert "<svg" in cluster.page("text/html")
     assert long not in [server for _, server, _ in cluster.trouble()]
+
+
+def test_a_client_does_not_move_the_start_that_servers_have_measured(cluster):
+    cluster.add("Stock", {"kind": "failing", "cause": "error", "count": 9, "since_s": 6})
+    cluster.figures.clients.keep("a:1", "1", "", claim("Stock", since_s=500))
+    assert "It began about 6 s ago." in cluster.page()["trouble"][0]["text"]
+
+
+def test_failed_handshakes_come_after_any_other_trouble(cluster):
+    cluster.add("Api", {"kind": "refusing", "cause": "refused", "status": "TLS", "count": 9})
+    cluster.add("Stock", {"kind": "slow"})
+    assert [each[0] for each in cluster.trouble()] == ["Stock", "Api"]

@@ -4,6 +4,8 @@ import random
 
 import pytest
 
+from libevrpc import StatusCode
+from libevrpc.call.nested import TARGETS_MAX, Dependencies, Hop
 from libevrpc.cluster.findings import DIGEST_BYTES_MAX
 from libevrpc.gen.center_pb2 import Digest
 from libevrpc.observe.failure_counts import KINDS_MAX, Cause, Failure, FailureCounts
@@ -148,3 +150,13 @@ def test_peers_cannot_fill_the_counts_of_failures():
         counts.add(Failure("S", "m", Cause.ERROR, "UNKNOWN", peer=str(number)))
     taken = counts.take()
     assert (len(taken), taken.total(), counts.take()) == (KINDS_MAX + 1, 1000, {})
+
+
+def test_calls_beyond_the_counted_methods_accuse_no_service():
+    calls, counts = Dependencies(), Counts(5.0)
+    for number in range(TARGETS_MAX + 10):
+        counted = calls[f"S.m{number}"]
+        counted.add_untimed()
+        counted.add_failure(Hop("S", "m", "", 0.0), Cause.ERROR, StatusCode.UNKNOWN)
+    counts.add_calls("client", calls)
+    assert [each.target for each in Digester(0.0).digest(counts).findings] == ["S"]

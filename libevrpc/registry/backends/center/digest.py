@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from libevrpc.call.nested import Dependencies
+from libevrpc.call.nested import OTHERS, Dependencies
 from libevrpc.cluster.findings import SLOW_S, USUAL_CALLS_MIN, Kind, what_happened
 from libevrpc.cluster.usage import RECENT_S
 from libevrpc.gen.center_pb2 import Digest, Finding, MethodSpeed
@@ -110,6 +110,8 @@ def _add_flow(digest: Digest, pair: Pair, flow: Flow) -> None:
         arrow.sum_s = new.sum_s - old.sum_s
     elif errors and not caller and len(digest.faults) < _ROWS_MAX:
         digest.faults[service] = errors
+    if OTHERS.startswith(f"{service}."):  # These calls have gone to many services.
+        return
     for finding, is_noticeable in flow.findings():
         finding.service, finding.target = (caller, service) if caller else (service, "")
         finding.kind = _kind_of(finding)
