@@ -136,8 +136,8 @@ def _own_view(own: Sequence[Seen], servers: int) -> Iterator[str]:
     slow = by_cause.pop(Cause.SLOW, [])  # Failures say more, and the slow calls include them.
     shown = sorted(by_cause.values(), key=_count, reverse=True)[:2] or [slow] * bool(slow)
     for findings in shown:
-        queued = " They waited in a queue, or met a limit." * (findings[0].cause == Cause.WAITING)
-        yield f"{_summed(findings)}.{queued}"
+        queued = "In a queue or at a limit, " * (findings[0].cause == Cause.WAITING)
+        yield f"{queued}{_summed(findings)}."
     if len(callers := {e.caller for findings in shown for e in findings}) == 1 and all(callers):
         yield f"Their commonest caller is {callers.pop()}."
     if shown:  # The figures before a later symptom would include the earlier one.
@@ -170,8 +170,8 @@ def _callers_views(callers: Sequence[Seen], names_servers: bool) -> Iterator[str
             yield f"Seen by {name}: {usual.text}."
             continue
         findings = [each for each in all_findings if each.cause == usual.cause]
-        quiet_s = min(each.quiet_s for each in findings)
-        when = f" as of {ago(quiet_s)}" * (quiet_s >= _LATE_REPORT_S)
+        age_s = min(each.digest.age_s for each in groups[name])
+        when = f" as of {ago(age_s)}" * (age_s >= _LATE_REPORT_S)
         yield f"Seen by {name}{when}: {_summed(findings)}{_where(findings) * names_servers}."
         if names_servers or any(each.rate_has_risen for each in findings):
             yield from _figures(findings)
@@ -190,8 +190,9 @@ def _summed(findings: Sequence[Finding]) -> str:
     shown.CopyFrom(usual)
     shown.over_s = min(each.over_s for each in findings)
     text = what_happened(shown, _count(findings), sum(each.calls for each in findings))
+    text = text.replace(" of ", " or more of ", any(e.over_s > shown.over_s for e in findings))
     methods = list(dict.fromkeys(name for each in (usual, *findings) for name in each.methods))
-    return f"{text}; methods: {listed(methods)}" if methods else text
+    return f"{text}; affected methods: {listed(methods)}" if methods else text
 
 
 def _where(findings: Sequence[Finding]) -> str:
@@ -209,16 +210,18 @@ def _figures(findings: Sequence[Finding]) -> Iterator[str]:
     """Yield the summed rate, and the latency where most calls are affected."""
     usual = max(findings, key=lambda each: each.count)
     parts = []
-    if rate := sum(each.rate for each in findings):
+    if per_s := sum(each.rate for each in findings):
         is_known = all(each.rate_before for each in findings)
-        before = f" (before {_rate(sum(each.rate_before for each in findings))})" * is_known
-        parts.append(f"Calls of all methods come at {_rate(rate)}{before}")
-    if parts and usual.mean_s and usual.methods:
+        before = f" (before {rate(sum(each.rate_before for each in findings))})" * is_known
+        parts.append(f"Calls of all methods come at {rate(per_s)}{before}")
+    # The mean lacks the calls that still run, and would contradict them if they are the slow ones.
+    if parts and usual.methods and usual.mean_s > usual.over_s * usual.share:
         before = f" (before {duration(usual.mean_before_s)})" * bool(usual.mean_before_s)
         parts.append(f"{usual.methods[0]} takes {duration(usual.mean_s)} on average{before}")
     if parts:
         yield f"{'; '.join(parts)}."
 
 
-def _rate(per_s: float) -> str:
+def rate(per_s: float) -> str:
+    """Return a rate with at least two significant digits and its unit."""
     return f"{per_s:.0f}/s" if per_s >= 9.95 else f"{per_s:.2g}/s"

@@ -150,6 +150,7 @@ class Figures:
         claims = []
         for identity, age_s, encoded in paced(newest_of(columns)):
             if (digest := decode_digest(encoded)) is not None:
+                digest.age_s = age_s
                 digest.uptime_s += age_s
                 for finding in digest.findings:
                     finding.since_s += age_s

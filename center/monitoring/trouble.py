@@ -8,10 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import NamedTuple
 
 from center.monitoring.client_digests import client_name
-from center.monitoring.facts import Seen, describe, grouped, list_changes, shortly_before, since_of
+from center.monitoring.facts import (
+    Seen,
+    describe,
+    grouped,
+    list_changes,
+    rate,
+    shortly_before,
+    since_of,
+)
 from center.monitoring.service_map import service_url
 from center.monitoring.timeouts import ShortTimeouts
 from center.monitoring.witnesses import Witnesses
@@ -27,6 +36,8 @@ _RARE_SHARE, _RARE_CALLS, _RARE_SPAN_S = 0.02, 2, 10.0
 """Failures that are no symptom at any one server count if, in at least this time, they are so many
 calls more than this share."""
 _NEARLY_ALL = 0.9
+_START_S = 5.0
+"""Programs that start within this time count as started together."""
 _STANDS_OUT = 4.0
 """A server is not named if another one has so many times its share of affected calls."""
 
@@ -171,14 +182,16 @@ class _Grouping:
         names = {each.caller for each in callers}
         if len(names) > 1 and names >= cluster.callers[service]:
             return True
-        if len(refusers) < len(cluster.servers[service]):
-            enough = FAILURES_MIN * len(refusers)  # Fewer reach only some servers by chance.
-            count = sum(each.finding.count or enough for each in callers)
-            return count >= enough and max(e.finding.share for e in callers) < _NEARLY_ALL
-        starts = shortly_before(cluster.changes_of(service), since_of(callers))
-        started_s = max((e.age_s for e in starts if e.who in refusers), default=0.0)
-        # The servers are new only beside callers that are at least twice as old.
-        return 0.0 < 2.0 * started_s < min(each.digest.uptime_s for each in callers)
+        enough = FAILURES_MIN * len(refusers)  # Fewer reach only some servers by chance.
+        count = sum(each.finding.count or enough for each in callers)
+        is_partial = max(each.finding.share for each in callers) < _NEARLY_ALL
+        if len(refusers) < len(cluster.servers[service]) and count >= enough and is_partial:
+            return True
+        # The servers are new if the callers had run at least twice as long when this began.
+        starts = shortly_before(cluster.changes_of(service), since_s := since_of(callers))
+        started_s = max((e.age_s for e in starts if e.who in refusers), default=inf)
+        earlier_s = min(each.digest.uptime_s for each in callers) - since_s
+        return 2.0 * max(started_s - since_s, _START_S) < earlier_s
 
     # -- what is listed under a service ---------------------------------------------------
 
@@ -234,6 +247,11 @@ class _Grouping:
         changes = [*cluster.changes_of(row.service), *cluster.starts_of(row.callers)]
         changes = [e for e in changes if f"{e.who} {e.what}" not in row.text]
         sentences = [row.text, describe(row.own, row.callers, len(servers), changes, self._reader)]
+        if not row.caller and any(each.finding.rate_has_risen for each in row.own):
+            per_s, name = cluster.busiest_caller(row.service)
+            sentences.append(
+                f"The busiest caller that reports is {name}, at {rate(per_s)}." * bool(name)
+            )
         if row.caller and row.service:
             sentences.insert(0, f"It calls {row.service}.")
         elif row.kind == Kind.DEPENDENCY and row.service not in cluster.services:

@@ -85,6 +85,11 @@ class Witnesses:
         """Return the number of arrows and findings that have had no room in the digests."""
         return sum(digest.left_out for _, digest in (*self.digests, *self.claims))
 
+    def busiest_caller(self, service: str) -> tuple[float, str]:
+        """Return the highest rate that a caller of a service reports, and its name."""
+        rates = ((self.arrows[each, service].calls_per_s, each) for each in self.callers[service])
+        return max(rates, default=(0.0, ""))
+
     def reach(self, service: str) -> set[str]:
         """Return a service and all that it calls, directly or not."""
         if service not in self._reached:

@@ -102,7 +102,7 @@ class ReportRequest(_message.Message):
     def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ..., span_s: _Optional[float] = ..., successes: _Optional[int] = ..., errors: _Optional[int] = ..., faults: _Optional[int] = ..., waiting: _Optional[int] = ..., recent_calls: _Optional[_Iterable[int]] = ..., unfinished: _Optional[int] = ..., digest: _Optional[bytes] = ..., slot_loads: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class Digest(_message.Message):
-    __slots__ = ("span_s", "faults", "dependencies", "findings", "slow", "quick", "minor", "uptime_s", "change", "change_age_s", "program", "left_out", "hides_stacks", "admins")
+    __slots__ = ("span_s", "faults", "dependencies", "findings", "slow", "quick", "minor", "uptime_s", "change", "change_age_s", "program", "left_out", "hides_stacks", "admins", "age_s")
     class FaultsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -124,6 +124,7 @@ class Digest(_message.Message):
     LEFT_OUT_FIELD_NUMBER: _ClassVar[int]
     HIDES_STACKS_FIELD_NUMBER: _ClassVar[int]
     ADMINS_FIELD_NUMBER: _ClassVar[int]
+    AGE_S_FIELD_NUMBER: _ClassVar[int]
     span_s: float
     faults: _containers.ScalarMap[str, int]
     dependencies: _containers.RepeatedCompositeFieldContainer[DependencyFigures]
@@ -138,7 +139,8 @@ class Digest(_message.Message):
     left_out: int
     hides_stacks: bool
     admins: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, span_s: _Optional[float] = ..., faults: _Optional[_Mapping[str, int]] = ..., dependencies: _Optional[_Iterable[_Union[DependencyFigures, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., slow: _Optional[_Iterable[_Union[MethodSpeed, _Mapping]]] = ..., quick: _Optional[_Iterable[_Union[MethodSpeed, _Mapping]]] = ..., minor: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., uptime_s: _Optional[float] = ..., change: _Optional[str] = ..., change_age_s: _Optional[float] = ..., program: _Optional[str] = ..., left_out: _Optional[int] = ..., hides_stacks: _Optional[bool] = ..., admins: _Optional[_Iterable[str]] = ...) -> None: ...
+    age_s: float
+    def __init__(self, span_s: _Optional[float] = ..., faults: _Optional[_Mapping[str, int]] = ..., dependencies: _Optional[_Iterable[_Union[DependencyFigures, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., slow: _Optional[_Iterable[_Union[MethodSpeed, _Mapping]]] = ..., quick: _Optional[_Iterable[_Union[MethodSpeed, _Mapping]]] = ..., minor: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., uptime_s: _Optional[float] = ..., change: _Optional[str] = ..., change_age_s: _Optional[float] = ..., program: _Optional[str] = ..., left_out: _Optional[int] = ..., hides_stacks: _Optional[bool] = ..., admins: _Optional[_Iterable[str]] = ..., age_s: _Optional[float] = ...) -> None: ...
 
 class DependencyFigures(_message.Message):
     __slots__ = ("service", "target", "calls", "errors", "timed", "sum_s")

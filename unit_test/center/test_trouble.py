@@ -296,3 +296,24 @@ def test_failed_handshakes_come_after_any_other_trouble(cluster):
     cluster.add("Api", {"kind": "refusing", "cause": "refused", "status": "TLS", "count": 9})
     cluster.add("Stock", {"kind": "slow"})
     assert [each[0] for each in cluster.trouble()] == ["Stock", "Api"]
+
+
+@pytest.mark.parametrize("since_s", [5, 50, 500])
+@pytest.mark.parametrize(("ran_s", "guilty"), [(30, "Stock"), (3, "Orders")])
+def test_new_servers_that_refuse_an_older_caller_stay_the_guilty_ones(
+    cluster, since_s, ran_s, guilty
+):
+    stock = cluster.add("Stock", uptime_s=since_s + 2)
+    refused = {"kind": "refused", "cause": "misfit", "count": 9, "share": 1, "since_s": since_s}
+    cluster.add(
+        "Orders", failing("Stock", stock) | refused, calls=["Stock"], uptime_s=since_s + ran_s
+    )
+    assert cluster.trouble()[0][0] == guilty
+
+
+def test_a_risen_rate_comes_with_the_busiest_caller(cluster):
+    cluster.add("Stock", {"kind": "slow", "cause": "slow", "count": 9, "rate_has_risen": True})
+    cluster.add("Orders", calls=["Stock"])
+    flood = Digest(span_s=10, program="job.py", dependencies=[{"target": "Stock", "calls": 490}])
+    cluster.figures.clients.keep("a:1", "1", "", flood.SerializeToString())
+    assert "is job.py (client), at 49/s." in cluster.page()["trouble"][0]["text"]

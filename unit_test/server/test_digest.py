@@ -160,3 +160,9 @@ def test_calls_beyond_the_counted_methods_accuse_no_service():
         counted.add_failure(Hop("S", "m", "", 0.0), Cause.ERROR, StatusCode.UNKNOWN)
     counts.add_calls("client", calls)
     assert [each.target for each in Digester(0.0).digest(counts).findings] == ["S"]
+
+
+def test_the_calls_after_the_last_failure_count_too(server):
+    server.run(2, good=5, bad=5)
+    [found] = server.run(3, good=10).findings
+    assert (found.count, found.calls) == (10, 50)

@@ -12,7 +12,7 @@ _LATE_S = 6
 _ATTEMPTS_MAX = 4
 """A call that a full server refuses is tried again, and the servers count each attempt."""
 _TIME = r"[\d.]+ m?s"
-_CALLS = rf"(?:Seen by (.+?)(?: as of \d+ s ago)?: )?(\d+) of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:; methods: ([\w, ]+))?(?:; (.+))?"  # noqa: E501
+_CALLS = rf"(In a queue or at a limit, )?(?:Seen by (.+?)(?: as of \d+ s ago)?: )?(\d+)(?: or more)? of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:; affected methods: ([\w, ]+))?(?:; (.+))?"  # noqa: E501
 _FIGURES = r"Calls of .+ at ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:; (\w+) takes (.+?) on .+)?"
 _CHANGE = r"(\S+(?: \(client\))?) (started|stopped|was lost) (\d+) s ago"
 
@@ -78,7 +78,10 @@ class _Judge:
     def holds(self, sentence):
         callers = {each.caller for each in self.calls}
         for pattern, check in (
-            (_CALLS, self.calls_hold),
+            (
+                _CALLS,
+                lambda queue, *rest: self.calls_hold(*rest) and (not queue or self.has_queue()),
+            ),
             (r"It calls \w+", lambda: self.row.service in callers),
             (r"Their commonest caller is (\S+)", lambda name: self.came_from(name, callers)),
             (r"Also seen by (.+)", lambda names: self.are_some(names, callers)),
@@ -91,7 +94,7 @@ class _Judge:
             ),
             (r"The oldest handlers wait(?: for (\w+)\.\w+)? in (.+)", self.wait_holds),
             (r"Origin: (\w+)\.\w+", lambda name: name in (*self.cluster.services, "Stokc")),
-            (r"They waited in a queue, or met a limit", self.has_queue),
+            (r"The busiest caller that reports is (.+), at ([\d.]+)/s", self.calls_so_often),
             (r"(?:At \S+: )?A handler of \S+ still runs (\d+) s after .+", self.start_holds),
             (r"(?:At \S+: )?Most calls of \w+\.\w+ take over (.+?) here.+", self.some_took),
             (r"Its servers have crashed or no longer report", lambda: bool(self.losses)),
@@ -180,6 +183,10 @@ class _Judge:
         is_locked = any(self.cluster.handlers[each].locked for each in self.addresses)
         is_callee = callee in (None, *self.cluster.services[self.service].calls)
         return is_callee and (is_locked or "_wait_for_lock" not in place)
+
+    def calls_so_often(self, name, per_s):
+        seconds = Counter(int(each.began_s) for each in self.calls if each.caller == name)
+        return 0 < float(per_s) <= 2 * max(seconds.values(), default=0)
 
     def has_queue(self):
         return self.is_refusing() or self.some_took("100 ms")

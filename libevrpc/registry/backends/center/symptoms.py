@@ -242,7 +242,7 @@ class Flow:
         return _Episode(before, start, since_s, self.recent[-1].at_s, bucket)
 
     def _finding(self, symptom: _Symptom, episode: _Episode) -> Finding:
-        """Return the facts of a symptom, from its start in the last minute to its last call."""
+        """Return the facts of a symptom since its start in the last minute."""
         cause, method = symptom
         steps = [each for each in self.recent if each.at_s >= episode.start.at_s]
         counts = [each.count(symptom, episode.bucket) for each in steps]
@@ -251,7 +251,7 @@ class Flow:
         finding = Finding(
             cause=cause,
             count=bad,
-            calls=calls,
+            calls=_between(counts[0], counts[-1])[1],
             share=bad / (calls or 1),
             since_s=steps[-1].at_s - episode.since_s,
             quiet_s=steps[-1].at_s - steps[last].at_s,
@@ -266,6 +266,8 @@ class Flow:
         _add_figures(finding, method, episode.before, (steps[0], steps[last]))
         # Calls are counted at their end, and the trouble has begun with their start.
         finding.since_s += finding.timeout_s or finding.over_s or finding.mean_s
+        if cause is Cause.SLOW:
+            finding.since_s = max([finding.since_s, *steps[-1].running.get(method, ())])
         return finding
 
     def _add_kinds(self, finding: Finding, failures: Mapping[Failure, int]) -> str:
