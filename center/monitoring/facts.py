@@ -138,7 +138,8 @@ def _own_view(own: Sequence[Seen], servers: int) -> Iterator[str]:
     for findings in shown:
         queued = "In a queue or at a limit, " * (findings[0].cause == Cause.WAITING)
         yield f"{queued}{_summed(findings)}."
-    if len(callers := {e.caller for findings in shown for e in findings}) == 1 and all(callers):
+    callers = {each.caller for findings in shown for each in findings}
+    if len(callers) == 1 and all(callers) and own[0].service:  # A center's rows are by caller.
         yield f"Their commonest caller is {callers.pop()}."
     if shown:  # The figures before a later symptom would include the earlier one.
         yield from _figures(max(shown, key=lambda each: max(e.since_s for e in each)))
@@ -213,11 +214,11 @@ def _figures(findings: Sequence[Finding]) -> Iterator[str]:
     if per_s := sum(each.rate for each in findings):
         is_known = all(each.rate_before for each in findings)
         before = f" (before {rate(sum(each.rate_before for each in findings))})" * is_known
-        parts.append(f"Calls of all methods come at {rate(per_s)}{before}")
+        parts.append(f"Calls of all methods came at {rate(per_s)}{before}")
     # The mean lacks the calls that still run, and would contradict them if they are the slow ones.
     if parts and usual.methods and usual.mean_s > usual.over_s * usual.share:
         before = f" (before {duration(usual.mean_before_s)})" * bool(usual.mean_before_s)
-        parts.append(f"{usual.methods[0]} takes {duration(usual.mean_s)} on average{before}")
+        parts.append(f"{usual.methods[0]} took {duration(usual.mean_s)} on average{before}")
     if parts:
         yield f"{'; '.join(parts)}."
 

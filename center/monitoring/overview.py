@@ -298,7 +298,7 @@ class Overview:
             if any(each.kind == Kind.STUCK for each in digest.findings):
                 response.stuck.append(entry.address)
         for service, _, losses in survey.witnesses.losses():
-            for loss in losses:
+            for loss in (each for each in losses if not survey.witnesses.is_up(each.who)):
                 response.lost.add(address=loss.who, service=service, age_s=loss.age_s)
         return response
 

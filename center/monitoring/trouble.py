@@ -17,6 +17,7 @@ from center.monitoring.facts import (
     describe,
     grouped,
     list_changes,
+    listed,
     rate,
     shortly_before,
     since_of,
@@ -99,6 +100,8 @@ def find_trouble(
         else:
             up = counted(witnesses.services.get(service, 0), "server is", "servers are")
             text = f"{list_changes(losses)}. {up} up."
+            if back := sorted({each.who for each in losses if witnesses.is_up(each.who)}):
+                text = f"{text[:-1]}, with {listed(back)} again."
             rows.append(_Row(service, kind, text=text, addresses=[e.who for e in losses]))
     return _Grouping(witnesses, rows, reader).trouble()
 
@@ -170,7 +173,7 @@ class _Grouping:
                 self._rows.append(_Row(service, _kind_of(alike, Kind.REFUSED), [], alike, name))
         at_centers = self._cluster.refused_by_centers()
         for host, own in grouped(at_centers, lambda each: each.finding.caller).items():
-            text = "The centers refuse it."
+            text = "Its requests to the centers fail."
             self._rows.append(_Row("", Kind.REFUSED, own, [], client_name(host or "unknown"), text))
 
     def _servers_stand_out(self, service: str, callers: Sequence[Seen]) -> bool:
@@ -247,7 +250,7 @@ class _Grouping:
         changes = [*cluster.changes_of(row.service), *cluster.starts_of(row.callers)]
         changes = [e for e in changes if f"{e.who} {e.what}" not in row.text]
         sentences = [row.text, describe(row.own, row.callers, len(servers), changes, self._reader)]
-        if not row.caller and any(each.finding.rate_has_risen for each in row.own):
+        if row.kind in LATE_KINDS and any(each.finding.rate_has_risen for each in row.own):
             per_s, name = cluster.busiest_caller(row.service)
             sentences.append(
                 f"The busiest caller that reports is {name}, at {rate(per_s)}." * bool(name)

@@ -17,7 +17,7 @@ from center.monitoring.client_digests import Claim
 from center.monitoring.departures import DEPARTED_S, Departure
 from center.monitoring.facts import Change, Seen
 from center.monitoring.pacing import paced
-from center.monitoring.rows import LOST, STOPPED, services_of
+from center.monitoring.rows import LOST, STOPPED, SUSPECT, services_of, state_of
 from center.monitoring.service_map import Digested, Traffic, arrows_of
 from libevrpc.cluster.findings import SLOWER_FACTOR, USUAL_CALLS_MIN, Kind, duration
 from libevrpc.cluster.usage import RECENT_S
@@ -85,6 +85,10 @@ class Witnesses:
         """Return the number of arrows and findings that have had no room in the digests."""
         return sum(digest.left_out for _, digest in (*self.digests, *self.claims))
 
+    def is_up(self, address: str) -> bool:
+        """Return True if a server at this address is in the map, and is no suspect."""
+        return address in self.by_address and state_of(self.by_address[address].entry) != SUSPECT
+
     def busiest_caller(self, service: str) -> tuple[float, str]:
         """Return the highest rate that a caller of a service reports, and its name."""
         rates = ((self.arrows[each, service].calls_per_s, each) for each in self.callers[service])
@@ -116,12 +120,13 @@ class Witnesses:
                 seen += _views_in(server, finding)
             for finding in server.digest.minor[:]:
                 minor += _views_in(server, finding)
-        # A client speaks only of its own calls, and only in numbers and names.
+        # A client speaks only of its own calls, and only in numbers and names. Its last report
+        # must not outlast the servers' findings that explain it.
         seen += [
             Seen(name, finding.target, "", finding, digest)
             for name, digest in paced(self.claims)
             for finding in digest.findings[:]
-            if finding.target and finding.cause
+            if finding.target and finding.cause and finding.quiet_s < RECENT_S
             if finding.kind in (Kind.DEPENDENCY, Kind.REFUSED, Kind.SLOW)
         ]
         late = {(each.service, each.address) for each in seen if each.is_late and not each.caller}

@@ -317,3 +317,9 @@ def test_a_risen_rate_comes_with_the_busiest_caller(cluster):
     flood = Digest(span_s=10, program="job.py", dependencies=[{"target": "Stock", "calls": 490}])
     cluster.figures.clients.keep("a:1", "1", "", flood.SerializeToString())
     assert "is job.py (client), at 49/s." in cluster.page()["trouble"][0]["text"]
+
+
+def test_the_last_report_of_a_client_does_not_outlast_the_findings_of_servers(cluster):
+    cluster.add("Stock")
+    cluster.figures.clients.keep("a:1", "1", "", claim("Stock", quiet_s=61))
+    assert cluster.trouble() == []

@@ -22,7 +22,9 @@ class Process:
         self.digester = Digester(0.0)
         self.latencies = {}
 
-    def run(self, seconds, good=0, bad=0, cause=Cause.ERROR, took_s=0.001, method="m"):
+    def run(
+        self, seconds, good=0, bad=0, cause=Cause.ERROR, took_s=0.001, method="m", status="UNKNOWN"
+    ):
         """Have so many calls end in each second, and return the last digest."""
         latency = self.latencies.setdefault(method, Histogram())
         is_fault = cause not in (Cause.REFUSED, Cause.MISFIT, Cause.MISTAKE)
@@ -35,7 +37,7 @@ class Process:
                 calls = sum(each.counts)
                 reading = Reading(calls, calls, calls, each.sum_s, list(each.counts))
                 counts[self.caller, "S"].readings[name] = reading
-            failure = Failure("S", method, cause, "UNKNOWN", is_fault, "KeyError", "shop")
+            failure = Failure("S", method, cause, status, is_fault, "KeyError", "shop")
             counts.add_failures(self.caller, {failure: bad} if bad else {})
             digest = self.digester.digest(counts)
         self.kinds = [each.kind for each in digest.findings]
@@ -166,3 +168,15 @@ def test_the_calls_after_the_last_failure_count_too(server):
     server.run(2, good=5, bad=5)
     [found] = server.run(3, good=10).findings
     assert (found.count, found.calls) == (10, 50)
+
+
+@pytest.mark.parametrize(("refusals", "kinds"), [(19, []), (20, ["refusing"])])
+def test_a_burst_of_refusals_counts_if_it_is_long(server, refusals, kinds):
+    server.run(1, good=100, bad=refusals, cause=Cause.REFUSED)
+    assert server.kinds == kinds
+
+
+@pytest.mark.parametrize(("attempts", "kind"), [(400, "slow"), (800, "overloaded")])
+def test_the_retries_of_refused_calls_are_no_rise_of_the_rate(server, attempts, kind):
+    server.run(5, bad=attempts, cause=Cause.WAITING, status="RESOURCE_EXHAUSTED")
+    assert server.kinds == [kind]

@@ -13,7 +13,7 @@ _ATTEMPTS_MAX = 4
 """A call that a full server refuses is tried again, and the servers count each attempt."""
 _TIME = r"[\d.]+ m?s"
 _CALLS = rf"(In a queue or at a limit, )?(?:Seen by (.+?)(?: as of \d+ s ago)?: )?(\d+)(?: or more)? of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:; affected methods: ([\w, ]+))?(?:; (.+))?"  # noqa: E501
-_FIGURES = r"Calls of .+ at ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:; (\w+) takes (.+?) on .+)?"
+_FIGURES = r"Calls of .+ at ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:; (\w+) took (.+?) on .+)?"
 _CHANGE = r"(\S+(?: \(client\))?) (started|stopped|was lost) (\d+) s ago"
 
 
@@ -98,9 +98,9 @@ class _Judge:
             (r"(?:At \S+: )?A handler of \S+ still runs (\d+) s after .+", self.start_holds),
             (r"(?:At \S+: )?Most calls of \w+\.\w+ take over (.+?) here.+", self.some_took),
             (r"Its servers have crashed or no longer report", lambda: bool(self.losses)),
-            (r"(\d+) servers? (?:is|are) up", lambda up: int(up) <= len(self.addresses)),
+            (r"(\d+) servers? (?:is|are) up(?:, with (.+) again)?", self.are_up),
             (r"No server of this cluster offers it", lambda: not self.addresses),
-            (r"The centers refuse it", self.is_unknown_client),
+            (r"Its requests to the centers fail", self.is_unknown_client),
         ):
             if found := re.fullmatch(pattern, sentence):
                 return check(*found.groups())
@@ -114,7 +114,7 @@ class _Judge:
         return all(each in known or each.endswith(" more") for each in re.split(", | and ", listed))
 
     def calls_hold(self, caller, count, total, over, status, error, timeout, methods, where):
-        if self.row.text.startswith("The centers refuse it"):
+        if self.row.text.startswith("Its requests to the centers fail"):
             return status == "UNAUTHENTICATED"
         called = re.match(r"they go to (\w+)", where or "")
         calls = [e for e in self.cluster.calls if e.service == called[1]] if called else self.calls
@@ -144,7 +144,7 @@ class _Judge:
 
     def figures_hold(self, now, before, method, mean):
         """A rate is that of some servers or callers in some seconds, so only its bound is known."""
-        if self.row.text.startswith("The centers refuse it"):
+        if self.row.text.startswith("Its requests to the centers fail"):
             return True
         longest_s = max((self.took_s(e) for e in self.calls if e.method == method), default=0)
         if mean and _seconds(mean) > 1.1 * longest_s + 0.001 and not self.is_held():
@@ -187,6 +187,11 @@ class _Judge:
     def calls_so_often(self, name, per_s):
         seconds = Counter(int(each.began_s) for each in self.calls if each.caller == name)
         return 0 < float(per_s) <= 2 * max(seconds.values(), default=0)
+
+    def are_up(self, count, back):
+        starts = Counter(who for _, who, what in self.cluster.events if what == "started")
+        restarted = {each for each in self.addresses if starts[each] > 1}
+        return int(count) <= len(self.addresses) and (not back or self.are_some(back, restarted))
 
     def has_queue(self):
         return self.is_refusing() or self.some_took("100 ms")

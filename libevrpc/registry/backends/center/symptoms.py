@@ -36,6 +36,8 @@ _NEW_S = 600.0
 """After this time, such a symptom is compared with all earlier calls, its own included."""
 _LASTING_S = 4.0
 """Slow calls and refused callers must last so long. A pause, or a browser's visit, is shorter."""
+_VISIT_MAX = 20
+"""So many refusals are no such visit, however quickly they come."""
 _LEAD_S = 5.0
 """The figures from before a symptom leave out this time, in which a queue may have been filling."""
 _EVIDENCE_MIN = 9.0
@@ -44,6 +46,8 @@ _COMPARED_CALLS_MIN = 8
 """Slow calls are compared with at least so many. Fewer ones give less evidence."""
 _RISE = 1.3
 """A rate has risen if it is this many times the earlier one, and by four standard deviations."""
+_RETRIES = 0.75
+"""So many of the attempts that a limit refuses may be retries, by the default of `retries_max`."""
 _NAME_CHARS_MAX = 255
 
 
@@ -175,7 +179,8 @@ class Flow:
             if lasting:
                 symptom, episode = min(lasting, key=lambda e: (bool(e[0][1]), e[1].found_s))
                 finding = self._finding(symptom, episode)
-                must_last = cause is Cause.SLOW or (cause is Cause.REFUSED and self._is_served)
+                is_visit = cause is Cause.REFUSED and self._is_served and finding.count < _VISIT_MAX
+                must_last = cause is Cause.SLOW or is_visit
                 lasted_s = self.recent[-1].at_s - finding.quiet_s - episode.found_s
                 yield finding, not must_last or lasted_s >= _LASTING_S
             elif self._is_served and cause not in _SHARES:
@@ -256,14 +261,17 @@ class Flow:
             since_s=steps[-1].at_s - episode.since_s,
             quiet_s=steps[-1].at_s - steps[last].at_s,
         )
+        failures = self.failures(steps[0].at_s).items()
         if cause is Cause.SLOW:
             finding.over_s = BUCKETS_S[episode.bucket - 1]
             finding.methods.append(wire_text(method or ""))
         else:
-            failures = self.failures(steps[0].at_s).items()
             own = {e: n for e, n in failures if e.cause is cause and method in (None, e.method)}
             method = self._add_kinds(finding, own)
-        _add_figures(finding, method, episode.before, (steps[0], steps[last]))
+        limited = sum(
+            n for e, n in failures if e.status == "RESOURCE_EXHAUSTED" and self._is_served
+        )
+        _add_figures(finding, method, episode.before, (steps[0], steps[last]), limited * _RETRIES)
         # Calls are counted at their end, and the trouble has begun with their start.
         finding.since_s += finding.timeout_s or finding.over_s or finding.mean_s
         if cause is Cause.SLOW:
@@ -338,9 +346,16 @@ def _evidence(before: tuple[int, int], now: tuple[int, int]) -> float:
 
 
 def _add_figures(
-    finding: Finding, method: str | None, before: tuple[Step, Step], now: tuple[Step, Step]
+    finding: Finding,
+    method: str | None,
+    before: tuple[Step, Step],
+    now: tuple[Step, Step],
+    retries: float,
 ) -> None:
-    """Add the rate of all calls and the latency of one method, in two spans of time."""
+    """Add the rate of all calls and the latency of one method, in two spans of time.
+
+    The `retries` among the later calls do not count as a rise.
+    """
 
     def measure(start: Step, end: Step) -> tuple[int, float, float]:
         old, new = start.of(method), end.of(method)
@@ -354,6 +369,6 @@ def _add_figures(
         finding.rate_before, finding.mean_before_s = earlier / earlier_s, mean_s
         expected = finding.rate_before * span_s
         deviation = sqrt((calls + earlier) * span_s / earlier_s)
-        finding.rate_has_risen = calls > max(_RISE * expected, expected + 4.0 * deviation)
+        finding.rate_has_risen = calls - retries > max(_RISE * expected, expected + 4.0 * deviation)
     if (usual := before[1].of(method)).timed >= FAILURES_MIN:
         finding.usual_s = max(usual.sum_s / usual.timed, bounds_s(usual.counts, 0.9)[0])
