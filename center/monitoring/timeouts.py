@@ -12,6 +12,8 @@ from libevrpc.observe.failure_counts import INHERITED, Cause
 
 _USUAL_S_MIN, _TIGHT_FACTOR = 0.005, 1.25
 """A timeout is short if it is hardly longer than the usual time, or than a network's delays."""
+_OFTEN_SHARE = 0.75
+"""If more calls expire, hardly any show that the service is as quick as before."""
 _REPORTED_S = 8.0
 """Within this time, a client that reports its calls has reported a symptom."""
 
@@ -28,6 +30,7 @@ class ShortTimeouts:
     def __init__(self, cluster: Witnesses, seen: Sequence[Seen], minor: Sequence[Seen]) -> None:
         self._cluster = cluster
         self._queuing = {each.service for each in seen if each.finding.cause == Cause.WAITING}
+        self._slow = {each.service for each in seen if each.finding.cause == Cause.SLOW}
         self._late_callers: dict[str, set[str]] = {}
         for each in seen:
             if each.caller and each.is_late:
@@ -84,7 +87,9 @@ class ShortTimeouts:
         # A somewhat longer timeout is no proof of slow calls, so the other callers decide.
         is_alone = self._late_callers.get(seen.service) == {seen.caller}
         is_alone &= len(self._cluster.callers[seen.service]) > 1
-        is_alone &= seen.service not in self._queuing
-        return self._expires_within(seen, _TIGHT_FACTOR) or (
-            is_alone and self._is_hardly_slow(seen)
-        )
+        # So do the calls that end in time, if the timeout is too short to show a slow call.
+        is_tight = seen.finding.timeout_s < SLOW_S and seen.finding.share < _OFTEN_SHARE
+        is_tight &= self._expires_within(seen, SLOWER_FACTOR) and seen.service not in self._slow
+        is_doubtful = is_tight or (is_alone and self._is_hardly_slow(seen))
+        is_doubtful &= seen.service not in self._queuing
+        return is_doubtful or self._expires_within(seen, _TIGHT_FACTOR)

@@ -80,7 +80,7 @@ class _Judge:
         for pattern, check in (
             (
                 _CALLS,
-                lambda queue, *rest: self.calls_hold(*rest) and (not queue or self.has_queue()),
+                self.calls_hold,
             ),
             (r"It calls \w+", lambda: self.row.service in callers),
             (r"Their commonest caller is (\S+)", lambda name: self.came_from(name, callers)),
@@ -113,7 +113,7 @@ class _Judge:
     def are_some(listed, known):
         return all(each in known or each.endswith(" more") for each in re.split(", | and ", listed))
 
-    def calls_hold(self, caller, count, total, over, status, error, timeout, methods, where):
+    def calls_hold(self, queue, caller, count, total, over, status, error, timeout, methods, where):
         if self.row.text.startswith("Its requests to the centers fail"):
             return status == "UNAUTHENTICATED"
         called = re.match(r"they go to (\w+)", where or "")
@@ -125,10 +125,11 @@ class _Judge:
             ]
         else:
             bad = [each for each in calls if each.status or self.took_s(each) >= each.timeout_s]
-        attempts = 1 if caller or status != "RESOURCE_EXHAUSTED" else _ATTEMPTS_MAX
+        attempts = _ATTEMPTS_MAX if queue else 1
         return (
             0 < int(count) <= (len(bad) if attempts == 1 else attempts * len(calls))
             and int(count) <= int(total) <= (1 if caller else _ATTEMPTS_MAX) * len(calls)
+            and (not queue or self.has_queue())
             and (not status or not caller or any(each.status == status for each in bad))
             and (
                 error in (None, "inherited deadline")

@@ -184,10 +184,19 @@ class Flow:
                 lasted_s = self.recent[-1].at_s - finding.quiet_s - episode.found_s
                 yield finding, not must_last or lasted_s >= _LASTING_S
             elif self._is_served and cause not in _SHARES:
-                counts = [each.totals[cause, None] for each in self.recent]
-                at = counts.count(counts[0])
+                at = self._first_step_with(cause)
                 episode = self._begin(self.recent[at - 1], self.recent[at].at_s, 0)
                 yield self._finding((cause, None), episode._replace(start=self.recent[0])), False
+
+    def _first_step_with(self, cause: Cause) -> int:
+        """Return where a cause's commonest exception begins. A rare other one may be far older."""
+        steps: dict[str, int] = {}
+        counts = Counter[str]()
+        for at, step in enumerate(self.recent[1:], 1):
+            for failure in (each for each in step.failures if each.cause is cause):
+                steps.setdefault(failure.detail, at)
+                counts[failure.detail] += step.failures[failure]
+        return steps[counts.most_common(1)[0][0]]
 
     def _symptoms(self) -> Iterator[_Symptom]:
         """Yield the symptoms that at least one call of the last minute may have."""
@@ -272,8 +281,9 @@ class Flow:
             n for e, n in failures if e.status == "RESOURCE_EXHAUSTED" and self._is_served
         )
         _add_figures(finding, method, episode.before, (steps[0], steps[last]), limited * _RETRIES)
-        # Calls are counted at their end, and the trouble has begun with their start.
-        finding.since_s += finding.timeout_s or finding.over_s or finding.mean_s
+        # Calls are counted at their end, and the trouble has begun before they were late.
+        longer_s = max(0.0, finding.mean_s - finding.mean_before_s)
+        finding.since_s += finding.timeout_s or finding.over_s or longer_s
         if cause is Cause.SLOW:
             finding.since_s = max([finding.since_s, *steps[-1].running.get(method, ())])
         return finding
