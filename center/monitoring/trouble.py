@@ -285,7 +285,7 @@ class _Grouping:
 
 
 def _kind_of(refusals: Iterable[Seen], kind: Kind) -> Kind:
-    """Return `kind`, unless nobody has refused these calls."""
+    """Return `kind`, or SUDDEN_ERRORS if these calls have only ordinary errors."""
     are_mistakes = all(each.finding.cause == Cause.MISTAKE for each in refusals)
     return Kind.SUDDEN_ERRORS if are_mistakes else kind
 
