@@ -180,6 +180,7 @@ def test_threads_lose_no_count_and_nothing_is_held_back_after_the_stop(caplog):
     assert not repeats.count(log, "failed", "here")
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_neither_waits_for_the_lock_nor_reports(caplog):
     def in_child():
         repeats.stop()
