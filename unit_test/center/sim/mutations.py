@@ -557,8 +557,8 @@ def expiry_without_a_lease(before):
 
 @planted(249, "I8", "all servers may expire together", Members, "sweep")
 def last_servers_expire(before):
-    def sweep(self, now_s):
-        ages_s = self.ages_s(now_s).items()
+    def sweep(self, now_s, grace_s):
+        ages_s = self.ages_s(now_s - grace_s).items()
         expired = [address for address, age_s in ages_s if age_s >= self._timing.expire_s]
         for address in expired:
             self._remove(address)
