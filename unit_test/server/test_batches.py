@@ -137,8 +137,8 @@ def test_each_call_of_a_failed_batch_logs_only_its_own_traceback(world, caplog, 
     run = batched(size_max=5, wait_s=RUN_S)(plain if kind == "plain" else awaited)
     with testing.serve(type("Model", (), {"run": run})()) as served:
         assert all(each.exception() for each in send(world, served, range(5)))
-    texts = [each.exc_text for each in caplog.records if each.exc_info]
-    assert texts == [texts[0]] * 3 + ["RuntimeError: out of memory"] * 2
+    texts = [each.exc_text for each in caplog.records]
+    assert texts == [texts[0]] * 5
     assert ("in plain" in texts[0], "StopIteration" in texts[0]) == (True, False)
 
 

@@ -64,13 +64,13 @@ def counts(caplog):
 def test_a_handler_gets_every_failure_and_the_counts_are_exact(world, caplog):
     with serving() as (_, client):
         fail(client, 200)
-        assert marks(caplog) == [False] * 3 + [True] * 197
+        assert marks(caplog) == [False] * 5 + [True] * 195
         assert {(each.levelname, each.getMessage()) for each in caplog.records} == {
             ("ERROR", "handler failed method=Shop.buy")
         }
         assert all(each.exc_info[2] for each in caplog.records)
-        assert caplog.records[2].exc_text.startswith("Traceback")
-        assert caplog.records[3].exc_text == r"ValueError: sold\nout"
+        assert caplog.records[4].exc_text.startswith("Traceback")
+        assert caplog.records[5].exc_text == r"ValueError: sold\nout"
         world.advance(9.0)
         fail(client, 1)
         assert counts(caplog) == []
@@ -80,19 +80,19 @@ def test_a_handler_gets_every_failure_and_the_counts_are_exact(world, caplog):
         fail(client, 2)
         world.advance(10.1)
         before = len(marks(caplog))
-        fail(client, 4)
-        assert marks(caplog)[before:] == [False, False, False, True]
+        fail(client, 6)
+        assert marks(caplog)[before:] == [False] * 5 + [True]
     kind = "handler failed method=Shop.buy exception=ValueError"
-    assert counts(caplog) == [f"repeated count={each}: {kind}" for each in (198, 2, 1)]
+    assert counts(caplog) == [f"repeated count={each}: {kind}" for each in (196, 2, 1)]
 
 
 @virtual
 @pytest.mark.parametrize("other", [("Shop.sell",), ("Shop.buy", 1), ("Shop.buy", 2)])
 def test_another_method_class_or_place_is_another_kind(caplog, other):
     with serving() as (_, client):
-        fail(client, 4)
-        fail(client, 4, *other)
-    assert marks(caplog) == [False, False, False, True] * 2
+        fail(client, 6)
+        fail(client, 6, *other)
+    assert marks(caplog) == ([False] * 5 + [True]) * 2
     assert len(counts(caplog)) == 2
 
 
@@ -100,9 +100,9 @@ def test_another_method_class_or_place_is_another_kind(caplog, other):
 def test_the_calls_of_a_failed_batch_are_counted(caplog):
     with serving() as (_, client), ThreadPoolExecutor(10) as pool:
         list(pool.map(lambda item: fail(client, 1, "Shop.batch", item), range(10)))
-    assert marks(caplog) == [False] * 3 + [True] * 7
+    assert marks(caplog) == [False] * 5 + [True] * 5
     assert counts(caplog) == [
-        "repeated count=7: handler failed method=Shop.batch exception=ValueError"
+        "repeated count=5: handler failed method=Shop.batch exception=ValueError"
     ]
 
 
@@ -111,7 +111,7 @@ def test_replies_that_cannot_be_sent_are_counted(caplog):
     with serving() as (server, client):
         entry = parts_of(server).services.methods.find("Shop", "count")
         entry.encode = mock.Mock(side_effect=OSError)
-        fail(client, 5, "Shop.count")
+        fail(client, 7, "Shop.count")
     assert counts(caplog) == [
         "repeated count=2: reply cannot be sent method=Shop.count exception=OSError"
     ]
@@ -120,7 +120,7 @@ def test_replies_that_cannot_be_sent_are_counted(caplog):
 @virtual
 def test_no_timer_is_left_after_the_report(world):
     with serving() as (_, client):
-        fail(client, 5)
+        fail(client, 7)
         client.close()
         world.advance(120.0)
         assert not [name for name in world.wakeups_within(60.0) if "dispatch" in name]
@@ -140,7 +140,7 @@ def test_refusals_are_logged_with_the_identity(world, caplog, tmp_path):
     line = "call refused by allow identity=reports method=Shop."
     assert [each for each in caplog.record_tuples if "refused" in each[2]] == [
         ("libevrpc.server.calls.policy", logging.WARNING, each)
-        for each in [f"{line}buy"] * 3 + [f"{line}sell", f"repeated count=47: {line}buy"]
+        for each in [f"{line}buy"] * 5 + [f"{line}sell", f"repeated count=45: {line}buy"]
     ]
 
 
@@ -150,7 +150,7 @@ def test_a_failing_log_prevents_neither_answers_nor_the_stop(monkeypatch, allow)
     monkeypatch.setattr(logging.Logger, "handle", mock.Mock(side_effect=OSError))
     monkeypatch.setattr(logging.Logger, "isEnabledFor", lambda _, level: level >= logging.WARNING)
     with serving(allow=allow) as (_, client):
-        for _ in range(5):
+        for _ in range(7):
             with pytest.raises(RpcError, match=r"ValueError|may not call"):
                 client.call("Shop.buy")
 
@@ -164,17 +164,17 @@ def started():
 @virtual
 def test_kinds_beyond_the_limit_are_counted_together(world, caplog):
     repeats = started()
-    assert sum(repeats.count(log, "failed", str(each)) for each in range(1000)) == 897
+    assert sum(repeats.count(log, "failed", str(each)) for each in range(1000)) == 895
     world.advance(10.1)
     assert not any(repeats.count(log, "failed", f"new {each}") for each in range(50))
     repeats.stop()
-    assert counts(caplog) == ["repeated count=897: failed (further kinds)"]
+    assert counts(caplog) == ["repeated count=895: failed (further kinds)"]
 
 
 def test_threads_lose_no_count_and_nothing_is_held_back_after_the_stop(caplog):
     repeats = started()
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(lambda _: repeats.count(log, "failed", "here"), range(4003)))
+        list(pool.map(lambda _: repeats.count(log, "failed", "here"), range(4005)))
     repeats.stop()
     assert counts(caplog) == ["repeated count=4000: failed here"]
     assert not repeats.count(log, "failed", "here")
@@ -187,7 +187,7 @@ def test_a_forked_child_neither_waits_for_the_lock_nor_reports(caplog):
         return len(counts(caplog))
 
     with serving() as (server, client):
-        fail(client, 5)
+        fail(client, 7)
         repeats = parts_of(server).policy.repeats
         with repeats._lock:  # noqa: SLF001 - a thread may hold it at the fork
             assert result_in_child(in_child) == 0
@@ -219,9 +219,9 @@ print(sum(bool(each.exc_info) for each in seen))
 @pytest.mark.parametrize(
     ("set_up", "shown"),
     [
-        ("", 3),
-        ("install()", 3),
-        ("start_logging(argparse.Namespace(log_level='info'))", 3),
+        ("", 5),
+        ("install()", 5),
+        ("start_logging(argparse.Namespace(log_level='info'))", 5),
         ("logging.basicConfig()", 200),
     ],
 )
@@ -229,6 +229,6 @@ def test_the_output_of_a_program_stays_short(set_up, shown):
     command = [sys.executable, "-c", PROGRAM.format(set_up=set_up)]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout == "200\n"
-    assert done.stderr.count("Traceback") == 3
+    assert done.stderr.count("Traceback") == 5
     assert done.stderr.count("ValueError: sold out") == shown
-    assert done.stderr.count("repeated count=197: ") == 1
+    assert done.stderr.count("repeated count=195: ") == 1

@@ -13,7 +13,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.failures import REPEAT_MARK, is_no_repeat
 
-_FULL_MAX = 3
+_FULL_MAX = 5
 """So many events of a kind are logged in full. The further ones are repeats."""
 _PERIOD_S = 10.0
 """Repeats are reported this long after the first one. A kind is forgotten after such a pause."""
