@@ -33,8 +33,10 @@ def rpc_serve() -> Iterator[Serve]:
     """Provide a pytest fixture that starts servers and stops them at the end of the test.
 
     Call it with the arguments of `libevrpc.testing.serve`. The server is running when it returns.
+    During the whole test, a client without a target calls only these servers.
     """
+    from libevrpc.client.under_test import REGISTRY
     from libevrpc.testing import serve
 
-    with ExitStack() as stack:
+    with REGISTRY.scope(), ExitStack() as stack:
         yield lambda *services, **settings: stack.enter_context(serve(*services, **settings))

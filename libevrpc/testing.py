@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
@@ -16,6 +17,7 @@ from libevrpc.call.interception import Call, Interceptor, converter
 from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import ServerStream
 from libevrpc.client.client import RpcClient
+from libevrpc.client.under_test import REGISTRY, ListedServer
 from libevrpc.clock import monotonic_s
 from libevrpc.config.base import Settings
 from libevrpc.config.client_settings import ClientSettings
@@ -44,7 +46,8 @@ def serve(
     """Return a server on a free loopback port and its clients, for `with` or `async with`.
 
     The variables of settings and `LIBEVRPC_CONFIG` are ignored, so they cannot make a test join a
-    real registry. `LIBEVRPC_EDITION` applies, and the clients have the server's edition.
+    real registry. `LIBEVRPC_EDITION` applies, and the clients have the server's edition. Inside the
+    block, every client of this process that was given no target calls the servers of the test.
 
     Args:
         *services: typed services, plain objects or instances of a `libevrpc.service_base`. You can
@@ -96,13 +99,26 @@ class Served:
         self.server = server
         self.faults = faults
 
-    def _connect(self) -> Self:
+    def _list_server(self) -> contextlib.ExitStack:
+        """List the server for the clients without a target, until the returned stack is closed."""
+        parts = parts_of(self.server)
+        parts.services.on_object_added = lambda names: REGISTRY.publish()
+        listed = ListedServer(
+            self.server.settings, lambda: parts.state.addresses, lambda: parts.services.offers
+        )
+        stack = contextlib.ExitStack()
+        stack.enter_context(REGISTRY.scope(listed))
+        return stack
+
+    def _connect(self, listing: contextlib.ExitStack) -> Self:
+        REGISTRY.publish()
         own = self.server.settings
         given = {"token_file": own.token_file, "edition": own.edition}
         settings = _defaults_of(ClientSettings, given)
         self.address = self.server.address
         self.client = RpcClient(self.address, **settings)
         self.async_client = aio.RpcClient(self.address, **settings)
+        self._listing = listing.pop_all()
         return self
 
     def _disconnect(self) -> None:
@@ -110,20 +126,24 @@ class Served:
         self.async_client._close_routes_()  # there may be no asyncio loop
 
     def __enter__(self) -> Self:
-        self.server.start()
-        return self._connect()
+        with self._list_server() as listing:
+            self.server.start()
+            return self._connect(listing)
 
     def __exit__(self, *exception: object) -> None:
-        self._disconnect()
-        self.server.stop()
+        with self._listing:  # A stop hook may still call other services.
+            self._disconnect()
+            self.server.stop()
 
     async def __aenter__(self) -> Self:
-        await self.server.__aenter__()
-        return self._connect()
+        with self._list_server() as listing:
+            await self.server.__aenter__()
+            return self._connect(listing)
 
     async def __aexit__(self, *exception: object) -> None:
-        await asyncio.to_thread(self._disconnect)
-        await self.server.stop_async()
+        with self._listing:
+            await asyncio.to_thread(self._disconnect)
+            await self.server.stop_async()
 
 
 @dataclass

@@ -43,7 +43,7 @@ from libevrpc.compat import Rule
 from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.derived import requested_keep_bytes, tls_mode
-from libevrpc.config.loading import TARGET_VARIABLE, adjusted, load_settings
+from libevrpc.config.loading import TARGET_VARIABLE, adjusted, load_settings, with_default_edition
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
 from libevrpc.native import accelerated
@@ -70,6 +70,7 @@ if TYPE_CHECKING:
     import ssl
 
     from libevrpc.call.contract import MethodContract
+    from libevrpc.client.under_test import TestRegistry
     from libevrpc.config.choices import BalancerName, Wire
     from libevrpc.gen.arguments import ClientArguments
 
@@ -159,7 +160,7 @@ class ClientBase:
             self._client_profile_.settings_class, config=config, arguments=given
         )
         """The settings in effect."""
-        self._target = _target_of(target, config)
+        self._target, self._tests = _target_of(self, target, config)
         with self.settings.located():
             require_adapter(self._target, self.settings)
         if self._target.scheme == "lars":
@@ -170,16 +171,28 @@ class ClientBase:
         with self.settings.located():
             self._token = ShownToken(self.settings.token_file)
             self._secure = self._open_tls()
-        self._client_protocol_ = open_protocol(
-            self.settings, self._target, self._secure is not None, self._client_profile_.authority
-        )
+        self._open_protocol()
         self._rng = Random()
         self.timeout_s = self.settings.timeout_s
         """The timeout in seconds of calls that set none."""
-        self._object_specs: dict[tuple[str, int, Any], MethodSpec] = {}
         self._closed = False
         self._after_fork_()
         watch_forks(self)
+        if self._tests is not None:
+            self._tests.add_client(self)
+
+    def _open_protocol(self) -> None:
+        self._client_protocol_ = open_protocol(
+            self.settings, self._target, self._secure is not None, self._client_profile_.authority
+        )
+        self._object_specs: dict[tuple[str, int, Any], MethodSpec] = {}
+
+    def _use_edition_(self, edition: str) -> None:
+        """Take the edition of a test's server, unless the settings name one."""
+        settings = with_default_edition(self.settings, edition)
+        if settings.edition != self.settings.edition:
+            self.settings = settings
+            self._open_protocol()
 
     def _open_tls(self) -> Secure | None:
         if self._client_profile_.make_ssl_context is not None:
@@ -215,14 +228,14 @@ class ClientBase:
         usual = vars(_copied_client(RpcClient, *self._arguments()))
         return {name: value for name, value in vars(self).items() if name not in usual}
 
-    def _arguments(self) -> tuple[str, dict[str, Any]]:
+    def _arguments(self) -> tuple[str | None, dict[str, Any]]:
         """Return the target and all settings, as arguments of an equal client."""
         settings = dataclasses.asdict(self.settings) | {"timeout_s": self.timeout_s}
         settings["keep_freed_bytes"] = requested_keep_bytes(self.settings)
         settings |= {"interceptors": self._chain.interceptors, "ssl_context": self._ssl_context}
         if self._balancer_class is not None:
             settings["balancer"] = self._balancer_class
-        return self._target.text, settings
+        return None if self._test_registry() else self._target.text, settings
 
     # -- calls --------------------------------------------------------------------------
 
@@ -311,14 +324,23 @@ class ClientBase:
             if self._closed:
                 return
             self._closed = True
+        self._drop_routes_()
+        if self._lost_streams:
+            raise self._lost_streams.pop()
+
+    def _drop_routes_(self) -> None:
+        """Close the connections. Unless the client is closed, its next call opens new ones."""
+        with self._lock:
             self._routes = {}
             self._default_options_ = {}
             resources = self._resources
             self._resources = None
         if resources is not None:
             resources.close()
-        if self._lost_streams:
-            raise self._lost_streams.pop()
+
+    def _test_registry(self) -> TestRegistry | None:
+        """Return the registry of a test, if it replaces the target now."""
+        return self._tests if self._tests and self._tests.replaces(self._target) else None
 
     @accelerated
     def _call_options_(
@@ -393,7 +415,8 @@ class ClientBase:
             route = self._routes.get(service)
             if route is not None:
                 return route
-            if self._routes and self._target.scheme in ("direct", "list"):
+            tests = self._test_registry()
+            if self._routes and self._target.scheme in ("direct", "list") and not tests:
                 route = next(iter(self._routes.values()))  # every service has the same servers
                 self._routes[service] = route
                 return route
@@ -401,12 +424,15 @@ class ClientBase:
             if resources is None:
                 resources = _Resources(self._target.text)
                 self._resources = resources
-            resolver = open_resolver(self._target, self._lookup_name(service), self.settings)
+            if tests:
+                resolver: Resolver = tests.resolver(self, service)
+            else:
+                resolver = open_resolver(self._target, self._lookup_name(service), self.settings)
             router = self._make_router(service, resources.loop, resolver)
             if hasattr(resolver, "on_calls"):
                 reporting = cast(ReportingResolver, resolver)
                 router.calls, router.on_calls = reporting.calls, reporting.on_calls
-            resolver = self._refined_(resolver, resources.loop)
+            resolver = resolver if tests else self._refined_(resolver, resources.loop)
             resources.add(router, resolver)
             router.registry_error = resolver.error_state
             router.refresh = resolver.refresh
@@ -466,6 +492,13 @@ class ClientBase:
             both_loopbacks=self._client_profile_.both_loopbacks,
         )
         connections = self._client_protocol_.connections
+        if tests := self._test_registry():
+            return lambda endpoint: Channel(
+                endpoint,
+                loop,
+                *tests.adapted(endpoint, settings, options, times),
+                factory=connections,
+            )
         return lambda endpoint: Channel(endpoint, loop, options, times, factory=connections)
 
     def _make_router(self, service: str, loop: EventLoop, resolver: Resolver) -> Router:
@@ -513,7 +546,8 @@ class RpcClient(ClientBase):
             `center://c1:8899,c2:8899[/pkg.Service]`, or another registry (`zk://`, `etcd://`,
             `consul://`, `http://`, `dns://`, `file://`, `lars://`). See
             docs/reference/registries.md. By default, the client reads the variable
-            `LIBEVRPC_TARGET`, or else `target` in the ini file.
+            `LIBEVRPC_TARGET`, or else `target` in the ini file. In a test it calls the servers of
+            `libevrpc.testing` instead.
         wire: the protocol: `prpc` (the default), `grpc`, `mprpc`, `mprpc-be`, `tinyrpc`,
             `tinyrpc-http`, `geerpc` or `geerpc-http`. Not all of them support every feature; see
             docs/howto/other-protocols.md.
@@ -730,30 +764,43 @@ class RpcClient(ClientBase):
             self.close()
 
 
-def _copied_client(kind: type[ClientBase], target: str, settings: dict[str, Any]) -> ClientBase:
+def _copied_client(
+    kind: type[ClientBase], target: str | None, settings: dict[str, Any]
+) -> ClientBase:
     """Make a copied client, whatever arguments its subclass takes."""
     client = kind.__new__(kind)
     ClientBase.__init__(client, target, **settings)
     return client
 
 
-def _target_of(given: object, config: str | os.PathLike[str] | None) -> Target:
-    """Return the given target, or else that of the settings."""
+def _target_of(
+    client: ClientBase, given: object, config: str | os.PathLike[str] | None
+) -> tuple[Target, TestRegistry | None]:
+    """Return the given target, or else that of the settings with the registry of tests."""
     if isinstance(given, str):
-        return parse_target(given)
+        return parse_target(given), None
     if given is not None:
         kind = with_article(type(given).__name__)
         raise ConfigError(f"target is {kind}: write it as text, host:port")
-    from libevrpc.config.client_section import ClientSection  # It takes milliseconds to make.
+    # These classes take milliseconds to make.
+    from libevrpc.client.under_test import NO_TARGET, REGISTRY, may_be_for_test
+    from libevrpc.config.client_section import ClientSection
 
     settings = load_settings(ClientSection, config=config)
-    if not settings.target:
-        raise ConfigError(
-            "the client has no target: pass one, such as host:port or center://host:8899, or set"
-            f" {TARGET_VARIABLE}, or `target` in the section [client] of the ini file"
-        )
-    with settings.located("target"):
-        return parse_target(settings.target)
+    if settings.target:
+        with settings.located("target"):
+            target = parse_target(settings.target)
+        is_in_own_file = config is not None and "target" in settings.places()
+        if is_in_own_file or REGISTRY.has(target):
+            return target, None
+        # Not even after its test may a client of that test reach a real cluster.
+        return NO_TARGET if REGISTRY.is_open else target, REGISTRY
+    if REGISTRY.is_open or may_be_for_test(client):
+        return NO_TARGET, REGISTRY
+    raise ConfigError(
+        "the client has no target: pass one, such as host:port or center://host:8899, or set"
+        f" {TARGET_VARIABLE}, or `target` in the section [client] of the ini file"
+    )
 
 
 def _own_balancer(balancer: object) -> type[Balancer] | None:

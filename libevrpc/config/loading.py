@@ -276,6 +276,17 @@ def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySetti
     return cast(AnySettings, copy)
 
 
+def with_default_edition(settings: AnySettings, edition: str) -> AnySettings:
+    """Return a client's settings as they would be if the default edition were this one."""
+    given = settings._given_names_()
+    if "edition" in given:
+        return settings
+    switches = compat.SWITCHES[settings.SECTION].items()
+    values = [(name, rule.holds(edition)) for name, rule in switches if name not in given]
+    places = tuple(settings.places().items())
+    return cast(AnySettings, _replaced(settings, (("edition", edition), *values), given, places))
+
+
 @lru_cache(_SETTINGS_KEPT_MAX)
 def _replaced(settings: Settings, values: Pairs, names: frozenset[str], places: Pairs) -> Settings:
     return dataclasses.replace(settings, **dict(values))._note_origins_(names, dict(places))

@@ -1,0 +1,212 @@
+"""The registry of a test, which lists its servers for the clients that have no target.
+
+`libevrpc.testing` opens a *scope* for each server, and the fixture one for its whole test. While
+any scope is open, these clients ask this registry in place of the one in their settings.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Protocol
+
+from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.channel.interface import ConnectionOptions
+from libevrpc.compat import DEFAULT_EDITION
+from libevrpc.config.client_settings import ClientSettings
+from libevrpc.config.credentials import ShownToken
+from libevrpc.config.derived import tls_mode
+from libevrpc.config.patterns import patterns_of_service
+from libevrpc.net.addresses import Endpoint, parse_endpoint
+from libevrpc.net.dialer import DialOptions
+from libevrpc.registry.base import list_services
+from libevrpc.registry.targets import DIRECT, Target
+
+if TYPE_CHECKING:
+    from libevrpc.config.server_settings import ServerSettings
+
+NO_TARGET = Target(DIRECT, (), "", {}, "a test")
+"""The target of a client that can call only the servers of tests."""
+_TEST_MODULES = "libevrpc.testing", "libevrpc.pytest_plugin"
+
+
+class Client(Protocol):
+    """A client without a target; see `ClientBase`."""
+
+    def _drop_routes_(self) -> None:
+        """Close the connections, so that the next call asks for its servers again."""
+
+    def _use_edition_(self, edition: str) -> None:
+        """Use this edition, unless the settings name one."""
+
+
+@dataclass(frozen=True, slots=True, eq=False, repr=False)
+class ListedServer:
+    """A server of a test.
+
+    Attributes:
+        addresses: returns where it listens; nothing before its start.
+        services: returns the full names of its services.
+    """
+
+    settings: ServerSettings
+    addresses: Callable[[], tuple[str, ...]]
+    services: Callable[[], Collection[str]]
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class _Scope:
+    """A server or a test, with the clients whose connections end with it."""
+
+    server: ListedServer | None
+    callers: list[Client] = field(default_factory=list)
+
+
+class TestRegistry:
+    """Lists the servers of the tests that run in this process. Thread-safe."""
+
+    def __init__(self) -> None:
+        # A client takes this lock while it holds its own, so no client is called under it.
+        self._lock = threading.RLock()
+        self._scopes: list[_Scope] = []
+        self._clients = weakref.WeakValueDictionary[int, Client]()  # A subclass may have no hash.
+        self.listeners: dict[_Resolver, Callable[[EndpointSet], object]] = {}
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a test is running."""
+        return bool(self._scopes)
+
+    def has(self, target: Target) -> bool:
+        """Return True if a target names a server of the test, or a registry of such a server."""
+        addresses = {each.address for each in target.endpoints}
+        return any(
+            addresses.intersection(each.addresses())
+            or target.text in each.settings.registry.split()
+            for each in self._servers()
+        )
+
+    def replaces(self, target: Target) -> bool:
+        """Return True if a client whose settings have this target must ask here."""
+        return self.is_open or target is NO_TARGET
+
+    @contextlib.contextmanager
+    def scope(self, server: ListedServer | None = None) -> Iterator[None]:
+        """Direct the clients to this registry during a `with` block, and list a server in it."""
+        with self._lock:
+            earlier_callers = [] if self._scopes else list(self._clients.values())
+            self._scopes.append(scope := _Scope(server))
+        try:
+            self._update_clients(earlier_callers)
+            yield
+        finally:
+            with self._lock:
+                self._scopes.remove(scope)
+            self._update_clients(scope.callers)
+
+    def _update_clients(self, disconnected: list[Client]) -> None:
+        self.publish()
+        for client in disconnected:
+            client._drop_routes_()
+        with self._lock:
+            clients = list(self._clients.values())
+        for client in clients:
+            self.add_client(client)
+
+    def add_client(self, client: Client) -> None:
+        """Note a client without a target, and give it the edition of the newest server."""
+        with self._lock:
+            self._clients[id(client)] = client
+        servers = self._servers()
+        client._use_edition_(servers[0].settings.edition if servers else DEFAULT_EDITION)
+
+    def resolver(self, client: Client, service: str) -> _Resolver:
+        """Return the resolver of a service. The test will disconnect its client."""
+        with self._lock:
+            if self._scopes:
+                self._scopes[-1].callers.append(client)
+        return _Resolver(self, service.partition("/")[0])  # Some registries list by method.
+
+    def publish(self) -> None:
+        """Pass the present servers to all clients."""
+        with self._lock:
+            for resolver, on_update in self.listeners.copy().items():
+                on_update(self._endpoints_of(resolver.service))
+
+    def adapted(
+        self, endpoint: Endpoint, own: ClientSettings, options: ConnectionOptions, dial: DialOptions
+    ) -> tuple[ConnectionOptions, DialOptions]:
+        """Return a client's options for a server of the test; its ini file is for a real cluster."""
+        has_own_token = own.token_file and "token_file" not in own.places()
+        for server in (each for each in self._servers() if endpoint.address in each.addresses()):
+            if server.settings.token_file and not has_own_token:
+                options = replace(options, read_token=ShownToken(server.settings.token_file))
+            if tls_mode(server.settings) == "off":
+                dial = replace(dial, secure=None)
+        return options, dial
+
+    def _servers(self) -> list[ListedServer]:
+        """Return the servers, the newest first: a test's fake replaces a module's service."""
+        return [each.server for each in self._scopes[::-1] if each.server]
+
+    def _endpoints_of(self, service: str) -> EndpointSet:
+        servers = self._servers()
+        served = {name for each in servers for name in each.services()}
+        text = f"this test does not serve {service}; it serves "
+        text += list_services(served, service) or "nothing"
+        for server in servers:
+            if any(service in patterns_of_service(name)[:2] for name in server.services()):
+                if addresses := server.addresses():
+                    return EndpointSet((parse_endpoint(addresses[0]),))
+                text = (
+                    f"this test's server of {service} has not started; to call it from a start"
+                    " hook, serve it earlier, in a server of its own"
+                )
+        if not self.is_open:
+            text = f"the client has no target, and no running test serves {service}"
+        return EndpointSet((), unusable=text)
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class _Resolver:
+    """Follows one service; see `Resolver`."""
+
+    registry: TestRegistry
+    service: str
+
+    def start(self, on_update: Callable[[EndpointSet], object]) -> None:
+        self.registry.listeners[self] = on_update
+        self.registry.publish()
+
+    def error_state(self) -> None:
+        pass
+
+    def refresh(self) -> None:
+        pass
+
+    def close(self) -> None:
+        self.registry.listeners.pop(self, None)
+
+
+REGISTRY = TestRegistry()
+
+
+def may_be_for_test(client: object) -> bool:
+    """Return True if a test may begin before the first call of a client that is being made.
+
+    A test imports and constructs its services before it serves them. Anywhere else, and in a
+    process without tests, a missing target is an error at once.
+    """
+    frame = inspect.currentframe()
+    while frame and any(frame.f_locals.get(name) is client for name in ("self", "client")):
+        frame = frame.f_back
+    if frame is None or sys.modules.keys().isdisjoint(_TEST_MODULES):
+        return False
+    if frame.f_code.co_name == "<module>":
+        return frame.f_globals.get("__name__") != "__main__"
+    return frame.f_code.co_name in ("__init__", "__post_init__")
