@@ -23,7 +23,7 @@ from center.startup import CenterConfig, load_center
 from libevrpc import RpcClient, UsageError
 from libevrpc.clock import monotonic_s
 from libevrpc.config.center_settings import CenterSettings
-from libevrpc.config.loading import INTERNAL
+from libevrpc.config.loading import CONFIG_VARIABLE, FILE_PLACE, INTERNAL, is_overridden
 from libevrpc.errors import ConfigError
 from libevrpc.gen import center_pb2
 from libevrpc.system import system
@@ -290,4 +290,8 @@ def _environ_of(settings: CenterSettings) -> dict[str, str]:
         value = getattr(settings, each.name)
         text = ", ".join(value) if isinstance(value, tuple) else str(value)
         environ[f"LIBEVRPC_CENTER_{each.name.upper()}"] = text
+    if path := settings.places().get(FILE_PLACE):
+        environ[CONFIG_VARIABLE] = path
+        if not is_overridden(settings, "register"):  # The variable would hide each change.
+            del environ["LIBEVRPC_CENTER_REGISTER"]
     return environ

@@ -65,7 +65,7 @@ from center.monitoring.overview import TROUBLE, Overview
 from center.peers.bus import Bus, public_key
 from center.peers.keys import open_key_ring
 from center.precedence import Precedence
-from center.serving.access import asks_for_certificates
+from center.serving.access import asks_for_certificates, check_rules
 from center.serving.dials import Dials
 from center.serving.long_polls import LongPolls
 from center.serving.served_snapshot import ServedSnapshot
@@ -76,6 +76,7 @@ from libevrpc.clock import boottime_s, unix_us
 from libevrpc.config.center_settings import CenterSettings
 from libevrpc.config.derived import tls_mode
 from libevrpc.config.loading import INTERNAL
+from libevrpc.config.rule_file import RuleFile
 from libevrpc.errors import ConfigError, Errno, EvrpcError, ProtocolError
 from libevrpc.gen import center_pb2
 from libevrpc.net.addresses import format_address
@@ -378,6 +379,7 @@ class Runner:
             tls_client_cert=settings.tls_client_cert,
             allow=(),
             admins=(),
+            reload_rules=False,
             **_connections_for(settings),
             concurrency_max=(),
             connection_age_max_s=0.0,
@@ -394,6 +396,9 @@ class Runner:
         )
         service = CenterService(self.snapshot, self._polls, self, self._figures, settings=settings)
         server.add_service(service, inline=True)
+        if settings.reload_rules:
+            rule_file = RuleFile(settings, ("register",), check_rules, service.take_rules)
+            parts_of(server).threads.rule_file = rule_file
         server.add_service({"Figures": self._overview.answer}, OVERVIEW, inline=True)
         server.add_service({"Trouble": self._overview.answer_trouble}, TROUBLE, inline=True)
         self._overview.failures = partial(read_failures, parts_of(server).threads)

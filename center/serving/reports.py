@@ -50,6 +50,7 @@ class _Registration:
     Attributes:
         peer: of its connection; empty once that has closed.
         reported_s: when it was last repeated.
+        allowed_by: the rules that have last checked it.
         places: where the server should report with these `live` centers and this `spared` leader.
         was_listed: a map has had the address since this registration.
     """
@@ -58,6 +59,7 @@ class _Registration:
     peer: str
     identities: tuple[str, ...]
     reported_s: float
+    allowed_by: Access
     live: tuple[int, ...] = ()
     spared: int | None = None
     places: tuple[str, ...] = ()
@@ -102,7 +104,7 @@ class Reports:
     Args:
         node: the node's thread.
         figures: gets the figures of each report.
-        access: the rules.
+        access: the rules. The attribute of this name may be replaced at any time.
         clock: returns the time.
         expiry_s: the leader removes a server that is silent for this long.
     """
@@ -117,7 +119,7 @@ class Reports:
     ) -> None:
         self._node = node
         self._figures = figures
-        self._access = access
+        self.access = access
         self._clock = clock
         self._expiry_s = expiry_s
         self._known: dict[str, _Registration] = {}
@@ -135,9 +137,12 @@ class Reports:
         address, now_s, state = request.address, self._clock(), _state_of(snapshot)
         known, row = self._known.get(address), state.rows.get(address)
         if known is not None and known.is_repeated_by(request, caller):
+            if known.allowed_by is not (access := self.access):
+                access.check_report(caller, known.report)
+                known.allowed_by = access
             is_published = row is not None and known.is_published_as(row)
             if row is not None and not is_published:  # another server may have the address by now
-                self._access.check_replacement(caller, row)
+                self.access.check_replacement(caller, row)
             # Registering a waiting server again would only delay a busy leader further.
             is_waiting = row is None and not known.was_listed
             # After a gap, the server may have sent another weight to another center.
@@ -172,7 +177,7 @@ class Reports:
         """
         address, session = request.address, request.session
         row = _state_of(snapshot).rows.get(address)
-        self._access.check_goodbye(caller, row, session)
+        self.access.check_goodbye(caller, row, session)
         self._submit(ServerGoodbye(address, session))
         if row is not None:
             self._figures.note_goodbye(address)
@@ -190,13 +195,13 @@ class Reports:
         row: ServerEntry | None,
         now_s: float,
     ) -> _Registration:
-        report = _report_of(request)
-        self._access.check_report(caller, report)
+        report, access = _report_of(request), self.access
+        access.check_report(caller, report)
         if row is not None:
-            self._access.check_replacement(caller, row)
+            access.check_replacement(caller, row)
         self._submit(ServerReport(report))
         address, peer = report.address, caller.peer
-        made = _Registration(report, peer, _shared(caller.identities), now_s)
+        made = _Registration(report, peer, _shared(caller.identities), now_s, access)
         with self._lock:
             earlier, self._known[address] = self._known.get(address), made
         if len(self._known) >= 2 * SERVERS_MAX:

@@ -114,8 +114,13 @@ class CenterService:
         self._node = node
         self._clock = clock
         self._client_digests = figures.clients
-        self._access = Access(settings.register, clock())
-        self._reports = Reports(node, figures, self._access, clock, settings.expiry_s)
+        self._started_s = clock()
+        access = Access(settings.register, self._started_s)
+        self._reports = Reports(node, figures, access, clock, settings.expiry_s)
+
+    def take_rules(self, settings: CenterSettings) -> None:
+        """Check all later requests by the `register` of these settings."""
+        self._reports.access = Access(settings.register, self._started_s)
 
     def centers(self, request: center_pb2.CentersRequest) -> center_pb2.CentersResponse:
         """Return the addresses of all centers."""
@@ -210,5 +215,5 @@ class CenterService:
         """
         if not snapshot.older_than(cluster_id, held):
             return
-        if self._access.believes(caller, held, snapshot.stamp, self._clock()):
+        if self._reports.access.believes(caller, held, snapshot.stamp, self._clock()):
             self._node.submit(NewerMapSeen(held))

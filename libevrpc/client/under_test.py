@@ -141,7 +141,7 @@ class TestRegistry:
     def adapted(
         self, endpoint: Endpoint, own: ClientSettings, options: ConnectionOptions, dial: DialOptions
     ) -> tuple[ConnectionOptions, DialOptions]:
-        """Return a client's options for a server of the test; its ini file is for a real cluster."""
+        """Return a client's options for a test's server, since its own are for a real cluster."""
         has_own_token = own.token_file and "token_file" not in own.places()
         for server in (each for each in self._servers() if endpoint.address in each.addresses()):
             if server.settings.token_file and not has_own_token:

@@ -115,6 +115,7 @@ class CenterSettings(Settings):
         " read-only",
     )
     probe_listen: str = rules.probe_listen()
+    reload_rules: bool = rules.reload_rules("`register`")
 
     def _check_together_(self) -> None:
         """See `Settings._check_together_`."""

@@ -46,6 +46,8 @@ NO_CONFIG = os.devnull
 """As `config`, this reads no file, not even that of `CONFIG_VARIABLE`."""
 INTERNAL: Mapping[str, Any] = {"config": NO_CONFIG, "edition": compat.DEFAULT_EDITION}
 """Arguments for the library's own servers and clients, which a program's choices must not alter."""
+FILE_PLACE = "config"
+"""With `reload_rules`, `Settings.places` has the absolute path of the ini file under this key."""
 RULES_BY_METHOD = (*ACCESS_SETTINGS, "concurrency_max")
 WARNINGS_MAX = 100
 """Most unknown variables that one process logs, and most files that it checks for a section."""
@@ -87,6 +89,9 @@ def load_settings(
     warn_of_unknown_variables(environ, SETTING_NAMES)
     given = _from_environ(kind, environ) | _from_arguments(kind, arguments or {})
     places = {name: place for name, place in places.items() if name not in given}
+    path = config_in(environ) if config is None else config
+    if (in_file | given).get("reload_rules") and path not in ("", NO_CONFIG):
+        places[FILE_PLACE] = os.path.abspath(path)  # The program may change its working folder.
     try:
         values = tuple((in_file | given).items())
         return cast(AnySettings, _made(cast(Hashable, kind), values, tuple(places.items())))
@@ -285,6 +290,27 @@ def with_default_edition(settings: AnySettings, edition: str) -> AnySettings:
     values = [(name, rule.holds(edition)) for name, rule in switches if name not in given]
     places = tuple(settings.places().items())
     return cast(AnySettings, _replaced(settings, (("edition", edition), *values), given, places))
+
+
+def is_overridden(settings: Settings, name: str) -> bool:
+    """Return True if an argument or a variable has set a value, so that no file counts for it."""
+    return name in settings._given_names_() and name not in settings.places()
+
+
+def reread(settings: AnySettings, names: Collection[str]) -> AnySettings:
+    """Return settings that have `reload_rules`, with the named lists as their file has them now.
+
+    Raises:
+        ConfigError: the file is damaged, or lacks their section.
+    """
+    from libevrpc.config.inifile import read_ini
+
+    ini = read_ini(settings.places()[FILE_PLACE])
+    if settings.SECTION not in ini.sections:
+        raise ConfigError(f"{ini.path} has no section [{settings.SECTION}]")
+    values, places = _from_ini(type(settings), ini)
+    copy = dataclasses.replace(settings, **{name: values.get(name, ()) for name in names})
+    return copy._note_origins_(settings._given_names_(), {**settings.places(), **places})
 
 
 @lru_cache(_SETTINGS_KEPT_MAX)

@@ -210,6 +210,15 @@ def probe_listen() -> Any:
     )
 
 
+def reload_rules(names: str) -> Any:
+    """Declare the setting `reload_rules` of a server or a center."""
+    return setting(
+        False,
+        f"take changes of {names} from the ini file within two seconds, without a restart. While"
+        " the file is damaged, the previous rules stay",
+    )
+
+
 def spelled_tags(text: str) -> str:
     """Return tags in their normal spelling: "zone = a region=eu" becomes "zone=a, region=eu"."""
     return ", ".join(re.sub(r"\s*=\s*", "=", text).replace(",", " ").split())

@@ -274,6 +274,7 @@ class ServerSettings(Settings):
         "name the nested call in which a failure began, as the `origin` of an error. If false, the"
         " names of the methods that handlers call are kept out of errors, and only logged",
     )
+    reload_rules: bool = rules.reload_rules("`allow` and `admins`")
 
     def _check_together_(self) -> None:
         """See `Settings._check_together_`."""

@@ -124,6 +124,8 @@ class ServerArguments(TypedDict, total=False):
     """With several processes, the resident memory above which a process is replaced, without a failed call. 0 means no limit."""
     error_origins: bool | None
     """Name the nested call in which a failure began, as the `origin` of an error. If false, the names of the methods that handlers call are kept out of errors, and only logged."""
+    reload_rules: bool | None
+    """Take changes of `allow` and `admins` from the ini file within two seconds, without a restart. While the file is damaged, the previous rules stay."""
 
 
 class AllServerArguments(ServerArguments, total=False):
@@ -296,6 +298,8 @@ class CenterArguments(TypedDict, total=False):
     """Rules that name the identities that may register and withdraw the servers of a service, as in `Stock=stock, *=ops`. Once there is a rule, identities that no rule names are read-only."""
     probe_listen: str | None
     """Address of a further port, which serves only /health/live and /health/ready in plain HTTP. It is open while the program starts and stops. If empty, there is no such port."""
+    reload_rules: bool | None
+    """Take changes of `register` from the ini file within two seconds, without a restart. While the file is damaged, the previous rules stay."""
 
 
 class AgentArguments(TypedDict, total=False):

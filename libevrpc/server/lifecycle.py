@@ -218,9 +218,11 @@ class Lifecycle:
         """Return a function that makes the digest of each report to a center."""
         from libevrpc.server.monitoring.digest import ServerDigests
 
-        standing, settings = self._membership.standing, self._server.settings
-        is_open = settings.monitor_pages and self._own_pages.shows_error_texts
-        readers = None if is_open else settings.admins
+        def readers() -> list[str] | None:
+            is_open = self._server.settings.monitor_pages and self._own_pages.shows_error_texts
+            return None if is_open else self._policy.admins
+
+        standing = self._membership.standing
         return ServerDigests(self._threads, self._policy.dependencies, standing, readers).make
 
     def serve(self, sockets: Sockets, common: SharedPort | None = None) -> None:

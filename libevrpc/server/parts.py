@@ -12,7 +12,9 @@ from libevrpc.call.interception import Interceptor
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.derived import tls_mode
+from libevrpc.config.loading import adjusted
 from libevrpc.config.origins import canonical_origin
+from libevrpc.config.rule_file import RuleFile
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.observe.metrics import Metric
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
@@ -109,6 +111,9 @@ class ServerParts:
         self.own_pages = OwnPages(
             settings, self._read_for_pages, lambda: self.services.offers, watch
         )
+        if settings.reload_rules:
+            names = "allow", "admins"
+            self.threads.rule_file = RuleFile(settings, names, self._check_rules, self._take_rules)
         self.own_pages.pages._metrics_.append(self._tls_metrics)
         self.services.on_keys = lambda keys: keys.show_on(self.own_pages.pages)
         with settings.located():
@@ -125,6 +130,20 @@ class ServerParts:
             membership=self.membership,
             own_pages=self.own_pages,
         )
+
+    def _check_rules(self, settings: ServerSettings) -> None:
+        policy, entries = CallPolicy(settings, ()), self.services.entries()
+        policy.check_methods(entries)
+        policy.check_services(entries)
+
+    def _take_rules(self, settings: ServerSettings) -> None:
+        if settings.allow:
+            self.own_pages.shows_error_texts = False
+        with self.state.change_lock:
+            rules = {"allow": settings.allow, "admins": settings.admins}
+            self.server.settings = adjusted(self.server.settings, rules)
+            self.policy.set_access(settings, entries := self.services.entries())
+        self.policy.warn_of_unused_rules(entries)
 
     def _read_for_pages(self) -> tuple[str, Sequence[PoolThread], ServerStatistics, Standing]:
         server = self.server

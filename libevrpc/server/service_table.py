@@ -83,7 +83,7 @@ class ServiceTable:
             lambda: self.offers,
             membership.why_not_ready,
             membership.steering.steer,
-            settings.admins,
+            policy.admins,
             lambda: self.declared_keys,
         )
         self.methods = MethodTable().with_entries(internal)

@@ -6,6 +6,7 @@ import logging
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.binding import Binding
@@ -35,6 +36,8 @@ from libevrpc.system import system
 if TYPE_CHECKING:
     import asyncio
 
+    from libevrpc.config.rule_file import RuleFile
+    from libevrpc.net.eventloop import EventLoop
     from libevrpc.net.tls import ServerTls
     from libevrpc.server.executors.coroutines import CoroutineRunner
 
@@ -60,6 +63,7 @@ class ServerThreads:
         pool: empty before `start`.
         runner: of async handlers; there is one before a call for them can come.
         tls: of new connections; it can be replaced before `start`.
+        rule_file: if set before `start`, the dispatch thread polls it.
         leave_handlers: if set, a stop does not wait for cancelled handlers. If some are still on
             workers, it calls this with a function that waits for them.
     """
@@ -77,6 +81,7 @@ class ServerThreads:
         self._policy = policy
         self._authenticator = authenticator
         self.tls = tls
+        self.rule_file: RuleFile[Any] | None = None
         self.leave_handlers: Callable[[Callable[[], object]], object] | None = None
         self._runner_lock = threading.Lock()
         self._ended = False
@@ -128,6 +133,11 @@ class ServerThreads:
         self._policy.repeats.start(self._dispatch_thread.loop)
         if self.tls is not None:
             self.tls.watch(self._dispatch_thread.loop)
+        if self.rule_file is not None:
+            self.rule_file.start()
+            self._dispatch_thread.loop.post(
+                partial(_keep_polling, self.rule_file, self._dispatch_thread.loop)
+            )
         self._dispatch_thread.start()
         # The process is changed last, so that a start that fails has nothing to restore.
         if settings.switch_interval_s:
@@ -361,6 +371,11 @@ def _wait_for_all(
         return hurry.is_set() or all(event.is_set() for event in events)
 
     wait_until(is_over, [hurry, *events], until_s)
+
+
+def _keep_polling(rule_file: RuleFile[Any], loop: EventLoop) -> None:
+    loop.call_at(loop.now_s + rule_file.POLL_EVERY_S, partial(_keep_polling, rule_file, loop))
+    rule_file.poll()
 
 
 def _connections_max(settings: ServerSettings) -> int:

@@ -500,3 +500,21 @@ def test_a_user_who_may_not_set_the_owner_keeps_the_group_and_gets_a_note(
     [note] = [each for each in keygen("cluster keys --renew")["notes"] if "chown 998:999" in each]
     assert note.startswith("keys/ops/tls.pem ")
     assert owners("keys/ops")["tls.pem"] == (0, 999)
+
+
+def test_only_a_cluster_that_reloads_its_rules_gets_that_setting_in_new_folders(keygen):
+    def reloads(name, section):
+        return load_settings(KINDS[section], config=f"keys/{name}/libevrpc.ini").reload_rules
+
+    keygen("cluster keys --centers 127.7.0.1")
+    notes = keygen("identity keys/stock --serves Stock")["notes"]
+    assert reloads("center-1", "center")
+    assert reloads("stock", "server")
+    assert "nothing needs a restart" in notes[-1]
+    assert "nothing needs a restart" in keygen("identity keys/ops --admin")["notes"][-1]
+    path = Path("keys/center-1/libevrpc.ini")
+    path.write_text(path.read_text().replace("reload_rules = true", ""))  # as 0.4.0 wrote it
+    assert "restart them" in keygen("identity keys/orders --serves Orders")["notes"][-1]
+    keygen("identity keys/center-2 --center 127.7.0.2")
+    assert not reloads("orders", "server")
+    assert not reloads("center-2", "center")

@@ -57,7 +57,7 @@ class Cluster:
     def add_first_centers(self, addresses: Sequence[str]) -> None:
         """Add the centers of a new cluster, with ids from 1."""
         centers = [parse_center(f"center-{n}", each) for n, each in enumerate(addresses, start=1)]
-        self._add_centers(centers, "# id host peer_port client_port public_key\n", [])
+        self._add_centers(centers, "# id host peer_port client_port public_key\n", None)
 
     def add_center(self, name: str, address: str) -> None:
         """Add a center with the list and the rules of the newest one, whose files do not change."""
@@ -66,7 +66,7 @@ class Cluster:
         model = next(filter(os.path.isdir, folders), None)
         if model is None:
             raise ConfigError(f"{self.root} has no center's folder; copy one back from its host")
-        rules = ini.ListSetting(model / ini.INI, "center", "register").values or []
+        rules = ini.ListSetting(model / ini.INI, "center", "register")
         self._add_centers([center], read_text(model / CENTERS_LIST).rstrip() + "\n", rules)
         self.notes.append(
             f"before {name} starts, all centers need its {CENTERS_LIST} and a higher"
@@ -84,20 +84,23 @@ class Cluster:
         folder = self._add(Member(name, Role.SERVICE, list(map(parse_host, hosts))))
         self._refuse_hosts_among(callers, "--callers", self.roster.members)
         admins = [each.name for each in self.roster.having(Role.ADMIN)]
-        text = ini.server_section(folder, self._target, callers, admins)
-        self.changes.put(
-            self.root / name / ini.INI, text + ini.client_section(folder, self._target)
-        )
         self.notes.append(f"{name} may be called by {', '.join(callers) or 'every identity'}")
         if unknown := [each for each in callers if each not in self.roster.current]:
             self.notes.append(f"these callers have no identity yet: {', '.join(unknown)}")
-        for path, setting in self._settings(Role.CENTER, "center", "register"):
+        of_centers = dict(self._settings(Role.CENTER, "center", "register"))
+        # An earlier cluster may run a release that refuses the setting.
+        reloads = any(each.is_reloaded for each in of_centers.values())
+        text = ini.server_section(folder, self._target, callers, admins, reloads)
+        self.changes.put(
+            self.root / name / ini.INI, text + ini.client_section(folder, self._target)
+        )
+        for path, setting in of_centers.items():
             # A first rule would make all other members read-only.
             if not setting.values:
                 self.notes.append(f"{path} has no register rules, so anyone may register anything")
             elif rules := ini.missing_rules(setting, name, services):
                 self.changes.put(path, setting.text_with([*setting.values, *rules]))
-        self._note_restart("centers")
+        self._note_restart("centers", of_centers)
 
     def add_client(self, name: str, *, is_admin: bool, for_browser: bool) -> None:
         """Add an identity that only calls. An admin may also steer every server."""
@@ -105,12 +108,13 @@ class Cluster:
         self.changes.put(self.root / name / ini.INI, ini.client_section(folder, self._target))
         if not is_admin:
             return
-        for path, setting in self._settings(Role.SERVICE, "server", "admins"):
+        of_servers = dict(self._settings(Role.SERVICE, "server", "admins"))
+        for path, setting in of_servers.items():
             if setting.values is None:
                 self.notes.append(f"{path} has no setting admins, so {name} cannot steer there")
             elif name not in setting.values:
                 self.changes.put(path, setting.text_with([*setting.values, name]))
-        self._note_restart("servers")
+        self._note_restart("servers", of_servers)
 
     def renew(self, name: str, hosts: Sequence[str], *, for_browser: bool) -> None:
         """Renew one certificate, and make it valid for further `hosts`."""
@@ -188,9 +192,12 @@ class Cluster:
     def _installed(self, name: str) -> str:
         return self.install_dir.rstrip("/\\") + f"/{name}"
 
-    def _add_centers(self, centers: list[Member], centers_list: str, rules: list[str]) -> None:
+    def _add_centers(
+        self, centers: list[Member], centers_list: str, model: ini.ListSetting | None
+    ) -> None:
+        rules = (model and model.values) or [ini.NOBODY_REGISTERS]
         for center in centers:
-            text = ini.center_section(self._add(center), rules or [ini.NOBODY_REGISTERS])
+            text = ini.center_section(self._add(center), rules, not model or model.is_reloaded)
             self.changes.put(self.root / center.name / ini.INI, text)
             public, secret = curve.new_key_pair()
             text = f"# {NOTES['key_file']}\n{secret}\n"
@@ -273,12 +280,12 @@ class Cluster:
             else:
                 self.notes.append(f"{path.parent} is not here, so edit {name} on its hosts")
 
-    def _note_restart(self, programs: str) -> None:
-        if self.changed_files:
-            self.notes.append(
-                f"if these {programs} are running, copy the changed files to them and restart them"
-                " one at a time"
-            )
+    def _note_restart(self, programs: str, settings: dict[Path, ini.ListSetting]) -> None:
+        if changed := self.changed_files:
+            text = f"if these {programs} are running, copy the changed files to them"
+            reload = all(settings[each].is_reloaded for each in changed)
+            then = "; nothing needs a restart" if reload else " and restart them one at a time"
+            self.notes.append(text + then)
 
     def _note_reload(self) -> None:
         self.notes.append("copy the changed files to their hosts; nothing needs a restart")

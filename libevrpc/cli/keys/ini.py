@@ -23,6 +23,7 @@ CENTER_KEY = "center.key"
 NOBODY_REGISTERS = f"{ANY}="
 """Without any rule, the centers would let every member register any service."""
 
+_RELOAD_LINES = "# An edit of the rules in this file acts at once.\nreload_rules = true\n"
 _SERVICE = re.compile(r"[\w-]+(\.[\w-]+)*")
 _METHOD = re.compile(r"(.*\.)?[A-Z]\w*\.[a-z]\w*")
 """Centers refuse to start with a rule of this form."""
@@ -33,6 +34,7 @@ class ListSetting:
 
     Attributes:
         values: None if the file lacks the setting.
+        is_reloaded: its section has `reload_rules = true`.
 
     Raises:
         ConfigError: the file is missing or damaged.
@@ -46,15 +48,19 @@ class ListSetting:
         self._found = sections[section].get(name)
         self._name = name
         self.values: list[str] | None = None
-        self.place = str(path)
-        if self._found is not None:
-            self.place += f":{self._found.line}"
+        self.place = str(path) if self._found is None else f"{path}:{self._found.line}"
+
+        def value_of(setting: str) -> object:
+            if (found := sections[section].get(setting)) is None:
+                return None
             try:
-                values = parse_value(KINDS[section], name, self._found.text)
+                return parse_value(KINDS[section], setting, found.text)
             except ConfigError as exc:
-                raise ConfigError(f"{self.place}: {exc}") from None
-            assert isinstance(values, tuple)
+                raise ConfigError(f"{path}:{found.line}: {exc}") from None
+
+        if isinstance(values := value_of(name), tuple):
             self.values = list(values)
+        self.is_reloaded = bool(value_of("reload_rules"))
 
     def text_with(self, values: Sequence[str]) -> str:
         """Return the file's text with other values. All other lines and all comments stay."""
@@ -102,7 +108,7 @@ def check_install_dir(folder: str) -> None:
         raise ConfigError(f"--install-dir {folder!r}: write an absolute path, as in /etc/libevrpc")
 
 
-def center_section(folder: str, register: Sequence[str]) -> str:
+def center_section(folder: str, register: Sequence[str], reloads: bool) -> str:
     """Return the settings of a center whose files will be in `folder`."""
     return (
         "[center]\n"
@@ -110,10 +116,13 @@ def center_section(folder: str, register: Sequence[str]) -> str:
         f"{_tls_lines(folder)}"
         "# Who may register which service, as SERVICE=IDENTITY. `*=` closes all other services.\n"
         f"register = {', '.join(register)}\n"
+        f"{_RELOAD_LINES * reloads}"
     )
 
 
-def server_section(folder: str, target: str, callers: Sequence[str], admins: Sequence[str]) -> str:
+def server_section(
+    folder: str, target: str, callers: Sequence[str], admins: Sequence[str], reloads: bool
+) -> str:
     """Return the settings of a server whose files will be in `folder`."""
     return (
         "[server]\n"
@@ -123,7 +132,7 @@ def server_section(folder: str, target: str, callers: Sequence[str], admins: Seq
         f"allow = {ANY}={' '.join(callers) or ANY}\n"
         "# Who may drain this server and change its weight.\n"
         f"admins = {', '.join(admins)}".rstrip()
-        + "\n\n"
+        + f"\n{_RELOAD_LINES * reloads}\n"
     )
 
 

@@ -66,6 +66,7 @@ class CallPolicy:
         repeats: counts the failures and refusals that the log has shown already.
         own_calls: adds the handlers' own calls of batched methods to their batches.
         dependencies: by service. None is forgotten, like the counts of errors.
+        admins: the setting. It is changed in place.
         lock: guards the limiters.
         callbacks: runs the callbacks that handlers have added for the end of their calls.
         gate: for `libevrpc.testing`: gets a call's method and what closes its connection, and
@@ -88,15 +89,27 @@ class CallPolicy:
         self.callbacks = SerialThread("libevrpc-callbacks", linger_s=0.2)
         self._timeout_max_s = settings.call_timeout_max_s or inf
         self._limits_async = Rule.LIMITS_ASYNC_HANDLERS.holds(settings.edition)
-        self._allow = read_rules("allow", settings.allow, "Stock.count=billing shop")
         self._limits = read_rules("concurrency_max", settings.concurrency_max, "Stock.count=8")
         for value in self._limits.values():
             if value.lower() not in ("auto", "") and not (value.isdecimal() and len(value) < 10):
                 raise ConfigError(f"concurrency_max = {value}: must be auto or a whole number")
-        patterns = self._allow.keys() | self._limits.keys()
-        self._named = patterns | {each.rpartition(".")[0] for each in patterns}
         # The services that rules name in full. None is forgotten, so a removal opens nothing.
         self._full_names: frozenset[str] = frozenset()
+        self.admins: list[str] = []
+        self.set_access(settings, ())
+
+    def set_access(self, settings: ServerSettings, entries: Collection[MethodEntry]) -> None:
+        """Take `allow` and `admins` for all later calls. Not at the same time as `assign_rules`."""
+        allow = read_rules("allow", settings.allow, "Stock.count=billing shop")
+        patterns = allow.keys() | self._limits.keys()
+        self._named = patterns | {each.rpartition(".")[0] for each in patterns}
+        self._full_names |= {each.service for each in entries} & self._named
+        self._allow = allow
+        self.admins[:] = settings.admins
+        for entry in (each for each in entries if not each.internal):
+            entry.callers = self._callers_of(entry)
+            with self.lock:  # `watch` decides about the same shortcut.
+                self.update_shortcut(entry)
 
     def check_methods(self, entries: Iterable[MethodEntry]) -> None:
         """Raise ConfigError if a misspelt rule would leave a service's method to a wider one."""
@@ -293,6 +306,10 @@ class CallPolicy:
             if variable.name != "decimal_context":
                 self.context.run(variable.set, value)
         self.own_calls.start()
+        self.warn_of_unused_rules(entries)
+
+    def warn_of_unused_rules(self, entries: Iterable[MethodEntry]) -> None:
+        """Log the rules that match none of these methods."""
         known = _known_patterns(entries)
         for name, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
             for pattern in rules.keys() - known:

@@ -339,11 +339,11 @@ class Session(SessionCore):
             binding.act(page.answer, made)
 
         credentials = self.calls.credentials
-        settings = self.calls.host.settings
-        admin = admin_among(names := credentials.names_with(page.token), settings.admins)
+        settings, admins = self.calls.host.settings, self.calls.host.policy.admins
+        admin = admin_among(names := credentials.names_with(page.token), admins)
         # An admin needs no proof to ask for less: it may be a center that `registry` lacks.
         if page.reader is not None and (admin or credentials.is_center_of(settings.registry)):
-            admin = admin_among(map(unquote, page.reader.split()), settings.admins)
+            admin = admin_among(map(unquote, page.reader.split()), admins)
         certified = credentials.certified_names()
         page.start(binding.poster(answer), self.local_port, bool(admin), names, certified)
 

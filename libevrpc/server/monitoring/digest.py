@@ -46,7 +46,7 @@ class ServerDigests:
     Args:
         dependencies: count the calls of its handlers, by their service.
         standing: returns how it offers its services.
-        readers: the setting `admins` if only these may see its stacks.
+        readers: returns the setting `admins` if only these may see its stacks.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class ServerDigests:
         threads: ServerThreads,
         dependencies: Mapping[str, Dependencies],
         standing: Callable[[], Standing],
-        readers: Sequence[str] | None,
+        readers: Callable[[], Sequence[str] | None],
     ) -> None:
         self._readers = readers
         self._threads = threads
@@ -87,9 +87,9 @@ class ServerDigests:
                 finding.place, finding.deeper = max(
                     places, key=places.__getitem__, default=("", "")
                 )
-        if self._places and self._readers is not None:
+        if self._places and (readers := self._readers()) is not None:
             digest.hides_stacks = True
-            digest.admins.extend(map(wire_text, " ".join(self._readers).split()[:_ADMINS_MAX]))
+            digest.admins.extend(map(wire_text, " ".join(readers).split()[:_ADMINS_MAX]))
         self._add_change(digest, now_s)
         return encode(digest, DIGEST_BYTES_MAX)
 

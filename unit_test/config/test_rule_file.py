@@ -1,0 +1,255 @@
+"""With `reload_rules`, running servers and centers take changed access rules from their files."""
+
+import codecs
+import contextlib
+import logging
+import os
+import subprocess
+import sys
+import urllib.request
+
+import pytest
+
+from center.embed import CenterNode
+from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
+from libevrpc.cli.main import main
+from libevrpc.config.credentials import write_secret
+from libevrpc.config.loading import load_settings
+from libevrpc.config.rule_file import RuleFile
+from libevrpc.config.server_settings import ServerSettings
+from unit_test.interop.clusters import wait_until
+from unit_test.support.net import free_ports
+
+NAMES = "ada", "bob"
+
+
+@pytest.fixture(autouse=True)
+def _tokens(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(RuleFile, "POLL_EVERY_S", 0.01)
+    for name in NAMES:
+        write_secret(name, f"name: {name}", name * 8)
+    write_secret("all", "", "\n".join(f"# name: {name}\n{name * 8}" for name in NAMES))
+
+
+def write(*lines, section="server"):
+    """Replace the file in one step, with a header that asks for the reload."""
+    with open("new.ini", "w") as file:
+        print(
+            f"[{section}]", "token_file = all", "reload_rules = true", *lines, sep="\n", file=file
+        )
+    os.replace("new.ini", "own.ini")
+
+
+class Watched:
+    def __init__(self, **arguments):
+        self.taken = []
+        settings = load_settings(ServerSettings, config="own.ini", arguments=arguments)
+        self.file = RuleFile(settings, ("allow", "admins"), bool, self.taken.append)
+
+    def poll(self, times=2):
+        for _ in range(times):
+            self.file.poll()
+        return [(each.allow, each.admins) for each in self.taken]
+
+
+def test_only_a_file_that_has_stayed_the_same_is_taken():
+    write("allow = *=ada")
+    watched = Watched()
+    assert watched.poll() == []
+    write("allow = *=*")  # An editor has written only so much.
+    assert watched.poll(1) == []
+    write("allow = *=*, Vault=ada", "admins = bob")
+    assert watched.poll(3) == [(("*=*", "Vault=ada"), ("bob",))]
+
+
+def test_the_first_part_of_a_damaged_file_is_not_taken():
+    write("allow = *=ada")
+    watched = Watched()
+    write("allow = *=*")
+    watched.poll(1)
+    write("allow = *=*", "Vault=ada")
+    assert watched.poll() == []
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (b"", "has no section [server]"),
+        (b"[server]\nadmins = bob\n", "write allow = *=*"),
+        (b"[server]\nallow =\n", "write allow = *=*"),
+        (b"[server]\nalow = *=bob\n", "own.ini:2: unknown key 'alow'"),
+        (b"[server]\nallow = *='bob'\n", "without quotes"),
+        (b"[server]\nallow = *=b\xf6b\n", "not UTF-8"),
+        (None, "cannot read it"),
+    ],
+)
+def test_a_damaged_file_is_logged_once_and_a_repaired_one_is_taken(
+    content, cause, tmp_path, caplog
+):
+    write("allow = *=ada")
+    watched = Watched()
+    os.remove("own.ini")
+    if content is not None:
+        (tmp_path / "own.ini").write_bytes(content)
+    assert watched.poll(4) == []
+    [message] = caplog.messages
+    assert "previous set of access rules stays in use" in message
+    assert cause in message
+    write("allow = *=bob")
+    assert watched.poll() == [(("*=bob",), ())]
+
+
+def test_a_file_is_read_as_people_save_it_and_after_a_change_of_folder(tmp_path, monkeypatch):
+    write("allow = *=ada")
+    watched = Watched()
+    monkeypatch.chdir(tmp_path.parent)
+    text = '[Server]\r\n\r\nALLOW = "*=bob"  # since May\r\n'
+    (tmp_path / "own.ini").write_bytes(codecs.BOM_UTF16_LE + text.encode("utf-16-le"))
+    assert watched.poll() == [(("*=bob",), ())]
+
+
+def test_a_process_that_starts_later_begins_with_the_present_rules():
+    write("allow = *=ada")
+    watched = Watched()
+    write("allow = *=bob")
+    watched.file.start()
+    assert watched.poll(0) == [(("*=bob",), ())]
+
+
+def test_an_argument_still_wins_over_the_file(caplog):
+    write("allow = *=ada")
+    watched = Watched(allow="*=ops")
+    assert "reload_rules does not change allow" in caplog.text
+    write("allow = *=bob", "admins = bob")
+    assert watched.poll() == [(("*=ops",), ("bob",))]
+
+
+def test_the_setting_warns_without_a_file(caplog):
+    RpcServer("127.0.0.1:0", reload_rules=True)
+    assert "reload_rules has no effect" in caplog.text
+
+
+class Vault:
+    def open(self):
+        return "gold"
+
+    def fail(self):
+        raise ValueError("a secret")
+
+
+@contextlib.contextmanager
+def serving(**settings):
+    server = RpcServer("127.0.0.1:0", drain_s=0, **settings)
+    server.add_object(Vault())
+    with server:
+        yield server
+
+
+def may_open(client):
+    try:
+        return client.call("Vault.open") == "gold"
+    except RpcError as error:
+        if error.code is not StatusCode.PERMISSION_DENIED:
+            raise
+        return False
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+def test_a_server_changes_its_rules_for_open_connections(wire, caplog):
+    write()
+    with (
+        serving(config="own.ini") as server,
+        RpcClient(server.address, token_file="bob", wire=wire) as bob,
+    ):
+        assert may_open(bob)
+        write("allow = Vault=ada, *=*")
+        wait_until(lambda: not may_open(bob))
+        write("allow = Valut=ada, *=*")  # As at a start, a misspelling must not open the service.
+        wait_until(lambda: "Valut matches nothing here" in caplog.text)
+        assert not may_open(bob)
+        write("allow = Vault.open=bob")
+        wait_until(lambda: may_open(bob))
+        assert server.settings.allow == ("Vault.open=bob",)
+
+
+@pytest.mark.live
+def test_new_rules_hide_the_texts_of_errors_from_all_but_new_admins():
+    def sees_text(name):
+        headers = {"Authorization": f"Bearer {name * 8}"}
+        request = urllib.request.Request(f"http://{server.address}/rpcz", headers=headers)
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as reply:
+            return b"a secret" in reply.read()
+
+    def may_steer(name):
+        return main(["resume", server.address, "--token-file", name]) == 0
+
+    write()
+    with serving(config="own.ini") as server, RpcClient(server.address, token_file="bob") as bob:
+        with pytest.raises(RpcError):
+            bob.call("Vault.fail")
+        wait_until(lambda: sees_text("bob"))
+        assert not may_steer("ada")
+        write("allow = *=*", "admins = ada")
+        wait_until(lambda: server.settings.admins and may_steer("ada"))
+        assert (sees_text("ada"), sees_text("bob"), may_steer("bob")) == (True, False, False)
+
+
+@pytest.mark.live
+def test_without_the_setting_an_edit_waits_for_a_restart():
+    write("allow = *=ada")
+    with (
+        serving(config="own.ini") as asking,
+        serving(config="own.ini", reload_rules=False) as other,
+    ):
+        write("allow = *=bob")
+        wait_until(lambda: asking.settings.allow == ("*=bob",))
+        with RpcClient(other.address, token_file="bob") as bob:
+            assert not may_open(bob)
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_every_process_takes_the_rules(method, tmp_path):
+    (tmp_path / "vault.py").write_text("class Vault:\n    def open(self): return 'gold'\n")
+    write("allow = *=ada")
+    words = "serve vault:Vault --config own.ini --listen 127.0.0.1:0 --processes 2 --start-method"
+    command = [sys.executable, "-m", "libevrpc", *words.split(), method]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            address = process.stdout.readline().split()[-1]
+            with RpcClient(address, token_file="bob", spread_processes=True) as bob:
+                assert not may_open(bob)
+                write("allow = *=bob")
+                wait_until(
+                    lambda: list(bob.broadcast("Vault.open", mode="all").values()) == ["gold"] * 2
+                )
+        finally:
+            process.terminate()
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@pytest.mark.parametrize("in_process", [True, False])
+def test_a_center_admits_and_removes_a_service_without_a_restart(in_process, tmp_path, caplog):
+    caplog.set_level(logging.INFO)
+    (tmp_path / "list").write_text("1 127.0.0.1 {} {}\n".format(*free_ports(2)))
+    write("register = Other=ada", "expiry_s = 3", section="center")
+    own = {"config": "own.ini", "data_dir": "data", "in_process": in_process}
+    with (
+        CenterNode(1, "list", new_cluster=True, **own) as node,
+        serving(registry=node.target, token_file="bob"),
+    ):
+
+        def states():
+            return [each.state for each in node.status(20).servers]
+
+        wait_until(lambda: "bob may not register" in caplog.text)
+        assert states() == []
+        write("register = Other=ada, Vault=bob", section="center")
+        wait_until(lambda: states() == ["UP"])
+        write("register = Other=ada", section="center")
+        wait_until(lambda: states() != ["UP"])
