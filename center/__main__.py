@@ -61,6 +61,7 @@ def parser(program: str = "python -m center") -> Parser:
     made.add_argument(
         "--parent-fd", type=open_descriptor, action="append", default=[], help=argparse.SUPPRESS
     )
+    made.add_argument("--prefix-of-id", default="", help=argparse.SUPPRESS)  # for `dev`
     made.add_argument("--log-level", choices=("debug", "info", "warning", "error"))
     made.add_argument("--token-file", metavar="FILE", help="file with the tokens of callers")
     made.add_argument(
@@ -129,7 +130,7 @@ def run(given: argparse.Namespace) -> int:
     logging.basicConfig(level=config.settings.log_level.upper(), handlers=[LogQueue()])
     for warning in config.warnings:
         log.warning("%s", warning)
-    runner = config.runner(wakeup().wake, pause)
+    runner = config.runner(wakeup().wake, pause, given.prefix_of_id)
     runner.start()
     if gil.was_turned_on():
         log.warning(gil.TURNED_ON)

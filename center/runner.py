@@ -246,6 +246,7 @@ class Runner:
         new_cluster: vote although the disk is empty.
         on_end: called once on the node's thread when it ends, for whatever reason.
         probes: the port of `probe_listen`, which `stop` closes.
+        id_prefix: see `Node`.
 
     Raises:
         ConfigError: wrong id, folder or address.
@@ -261,6 +262,7 @@ class Runner:
         new_cluster: bool = False,
         on_end: Callable[[], object] | None = None,
         probes: ProbePort | None = None,
+        id_prefix: str = "",
     ) -> None:
         self._id = center_id
         self._me = centers.center(center_id)
@@ -289,7 +291,7 @@ class Runner:
             self._store = Store(data_dir, center_id)
         try:
             with settings.located("data_dir"):
-                self._node = self._make_node(data_dir, new_cluster)
+                self._node = self._make_node(data_dir, new_cluster, id_prefix)
             self._polls = LongPolls(self.snapshot, settings.clients_max)
             self._xds = self._make_xds() if settings.xds else None
             self._server = self._make_server()
@@ -317,7 +319,7 @@ class Runner:
             planner=lambda: self._planner(),
         )
 
-    def _make_node(self, data_dir: Path, new_cluster: bool) -> Node:
+    def _make_node(self, data_dir: Path, new_cluster: bool, id_prefix: str) -> Node:
         loaded = self._store.load()
         if loaded.damaged:
             log.warning("the stored record is damaged and not used: %s", loaded.damaged)
@@ -341,6 +343,7 @@ class Runner:
             timing=timing_of(settings),
             damaged=bool(loaded.damaged),
             new_cluster=new_cluster,
+            id_prefix=id_prefix,
         )
 
     def _make_planner(self) -> SlotPlanner:

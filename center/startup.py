@@ -45,7 +45,10 @@ class CenterConfig:
         return (*self.centers.warnings(), *xds_warnings(self.settings), *check_rules(self.settings))
 
     def runner(
-        self, on_end: Callable[[], object] | None = None, pause: Pause | None = None
+        self,
+        on_end: Callable[[], object] | None = None,
+        pause: Pause | None = None,
+        id_prefix: str = "",
     ) -> Runner:
         """Create the center, once its name is in DNS; see `Runner`.
 
@@ -68,6 +71,7 @@ class CenterConfig:
                     new_cluster=self.new_cluster,
                     on_end=on_end,
                     probes=probes,
+                    id_prefix=id_prefix,
                 )
         except BaseException:
             if probes is not None:

@@ -93,6 +93,7 @@ class Node:
         timing: Timing | None = None,
         damaged: bool = False,
         new_cluster: bool = False,
+        id_prefix: str = "",
     ) -> None:
         """Create a node; feed it a `Tick` to start it.
 
@@ -108,6 +109,7 @@ class Node:
             damaged: the stored record is unreadable: the center does not vote before it has stored
                 the map of an established leader.
             new_cluster: vote although the disk is empty, since the cluster has never run.
+            id_prefix: begins the name of a new cluster.
 
         Raises:
             ValueError: `me` is not in the list.
@@ -132,6 +134,7 @@ class Node:
             incarnation,
             now_s,
         )
+        self._role.id_prefix = id_prefix
         self._message_handler = MessageHandler(self._role)
         self._diagnosis = Diagnosis(self._role)
         self._reports = self._role.reports

@@ -75,6 +75,7 @@ class Role:
         leader_state: set while it leads.
         follower: what it knows about its leader.
         grace: how much later servers expire.
+        id_prefix: begins the id that this center draws for a new cluster.
     """
 
     def __init__(
@@ -110,6 +111,7 @@ class Role:
         self.epoch_seen = 0
         self.leader_state: LeaderState | None = None
         self.candidacy: Candidacy | None = None
+        self.id_prefix = ""
         self._rng = rng
         self._planner = planner
         self._began_s = now_s
@@ -367,7 +369,7 @@ class Role:
             candidacy,
             adopted,
             self._ages_s(adopted, now_s),
-            cluster_id=adopted.cluster_id or f"{self._rng.getrandbits(64):016x}",
+            cluster_id=adopted.cluster_id or f"{self.id_prefix}{self._rng.getrandbits(64):016x}",
             version_min=self._version_min,
             persistent=self.persistent,
             planner=self._planner(),

@@ -31,6 +31,8 @@ from libevrpc.balancing.tags import LIMIT
 from libevrpc.errors import ConfigError, ProtocolError, UsageError
 from libevrpc.net.addresses import LIMIT_MAX, Endpoint, is_canonical_ipv4, parse_endpoint
 
+TEMPORARY_PREFIX = "dev-"
+"""Begins the id of a cluster that ends with its only center, as that of `libevrpc dev` does."""
 FORMAT = 1
 """First element of an encoded map; any other format is refused."""
 NAMES_BYTES_MAX = 8192

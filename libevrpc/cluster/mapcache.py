@@ -10,6 +10,7 @@ production, the simulator in tests. It guarantees:
 * The map of another cluster is taken only if no listed center has the old cluster: after ROUNDS_MAX
   rounds that asked all of them, or at once if no known server accepts a connection either. This is
   how a cluster looks after its centers lost their disks. The rounds of earlier processes count.
+  The map of a temporary cluster is replaced at once, since that cluster never returns.
 * While no center answers the map stays as it is, without a time limit.
 
 The client pulls the map, with the servers' loads, every 30 to 60 s. In between it keeps a long-poll
@@ -41,7 +42,7 @@ from libevrpc.cluster.centers import (
     PersistRecord,
     shuffled,
 )
-from libevrpc.cluster.clustermap import ClusterMap
+from libevrpc.cluster.clustermap import TEMPORARY_PREFIX, ClusterMap
 from libevrpc.cluster.part_patch import apply_patch
 from libevrpc.cluster.rounds import Rounds
 from libevrpc.errors import ProtocolError
@@ -488,9 +489,12 @@ class MapCache:
         """
         match answer:
             case MapAnswer(found, centers, stale, places, _, spread_s):
-                if found is not None and self.map and found.cluster_id != self.map.cluster_id:
-                    return None
-                newer = found is not None and (self.map is None or found.stamp > self.map.stamp)
+                held = self.map
+                if found is not None and held and found.cluster_id != held.cluster_id:
+                    if not held.cluster_id.startswith(TEMPORARY_PREFIX):
+                        return None
+                    held = None
+                newer = found is not None and (held is None or found.stamp > held.stamp)
                 changed, self._spread_s = self._name_centers(centers, places), spread_s
                 if found is not None and newer:
                     self._adopt(found, actions, answer.revision)

@@ -8,7 +8,9 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -20,7 +22,7 @@ from libevrpc import EvrpcError, RpcClient, RpcError
 from libevrpc.cli.commands.dev import _environment, _labels_of, _notes_on_tls
 from libevrpc.cli.dev import center, supervisor
 from libevrpc.cli.dev.imports import ImportedFiles, ImportRecorder, record_loaded_modules, stamp_of
-from libevrpc.cli.dev.log import LabelledLog
+from libevrpc.cli.dev.log import LabelledLog, LineReader
 from libevrpc.cli.dev.service import Service
 from libevrpc.cli.main import main
 from libevrpc.config.loading import load_settings
@@ -367,3 +369,142 @@ def test_the_first_line_waits_for_ready_servers_but_not_for_ever_for_absent_ones
         watch.run(Mock(**{"arrived.wait.return_value": False}))
     assert announced == [4]
     assert "not every server has registered" in log.write.call_args.args[1]
+
+
+@pytest.fixture
+def recorded(folder, monkeypatch):
+    """Give a recorder of this process's imports, and what `dev` reads of it."""
+    monkeypatch.syspath_prepend(folder)
+    files = ImportedFiles(folder / "record", [], [".env"])
+    files.reset()
+    recorder = ImportRecorder(str(files.record))
+    monkeypatch.setattr(sys, "meta_path", [recorder, *sys.meta_path])
+    yield recorder, lambda: [os.path.relpath(each) for each in files.changed(stamp_of)]
+    sys.modules.pop("helpers", None)
+
+
+@pytest.mark.parametrize(
+    ("folders", "added"),
+    [
+        ([], "helpers.py"),
+        ([], "helpers"),
+        (["helpers"], "helpers/money.py"),
+        (["helpers"], "helpers/__init__.py"),
+    ],
+)
+def test_a_missing_module_is_noticed_wherever_it_appears(recorded, folders, added):
+    for each in folders:
+        os.mkdir(each)
+    with pytest.raises(ModuleNotFoundError):
+        __import__("helpers.money")
+    Path("other.py").touch()
+    assert recorded[1]() == []
+    (Path.touch if added.endswith(".py") else Path.mkdir)(Path(added))
+    assert recorded[1]() == [added]
+
+
+def test_files_of_settings_are_watched_unless_the_service_writes_them(recorded):
+    recorder, changed = recorded
+    names = ".env.local", "shop/test.env", "logging.ini", "state.ini", "shop.db", "env"
+    for name in names:
+        recorder.record_settings_file("open", (Path(name), "r", os.O_RDONLY))
+    recorder.record_settings_file("open", (3, "r", os.O_RDONLY))
+    recorder.record_settings_file("open", ("state.ini", "w", os.O_WRONLY))
+    for name in (".env", *names):
+        Path(name).write_text("A=1")
+    assert changed() == [".env", *names[:3]]
+
+
+@pytest.mark.slow
+def test_a_service_follows_its_env_file_and_its_ini_file(session):
+    def user():
+        with session.client() as client:
+            assert client.call("Bank.name") == "none"
+            Path("conf/bank.env").write_text("test")
+            wait_until(lambda: answers(client, "Bank.name", "test"), START_S)
+            Path("own.cfg").write_text("[server]\ntags = new\n")
+            wait_until(
+                lambda: [each.tags for each in client.endpoints("Bank")] == [("new",)], START_S
+            )
+
+    os.mkdir("conf")
+    Path("conf/bank.env").write_text("none")
+    Path("own.cfg").write_text("[server]\n")
+    Path("bank.py").write_text(
+        "NAME = open('conf/bank.env').read()\nclass Bank:\n    def name(self): return NAME\n"
+    )
+    assert session.run("bank:Bank", "--config", "own.cfg", *OWN_HOST, user=user) == 0
+
+
+def test_a_prompt_is_shown_once_its_line_has_stopped_growing(capsys):
+    def shown(text):
+        wait_until(
+            lambda: (
+                reader.show_prompt()
+                or printed.append(capsys.readouterr().err)
+                or "".join(printed).endswith(text)
+            )
+        )
+
+    log, printed = LabelledLog(["A", "B"]), []
+    read, write = os.pipe()
+    reader = LineReader(open(read, "rb"), partial(log.write, "A"))  # noqa: SIM115
+    os.write(write, b"one\r\n(Pdb) ")
+    shown("(Pdb) ")  # It ends the holding back too.
+    os.write(write, b"5\n(Pdb) ")
+    shown("5\nA      | (Pdb) ")
+    log.write("B", "other")
+    os.write(write, b"last")
+    os.close(write)
+    reader.thread.join()
+    lines = "A      | one", "A      | (Pdb) 5", "A      | (Pdb) ", "B      | other", "A      | last"
+    assert "".join(printed) + capsys.readouterr().err == "".join(f"{each}\n" for each in lines)
+
+
+PAUSING = """
+import os
+
+class Paused:
+    async def debug(self):
+        value = 41
+        breakpoint()
+        return value + 1
+
+    def pid(self):
+        return os.getpid()
+"""
+
+
+@pytest.mark.slow
+def test_a_paused_service_is_neither_stuck_nor_lost_and_the_next_run_is_no_stranger(folder, caplog):
+    @contextlib.contextmanager
+    def running():
+        words = [sys.executable, "-m", "libevrpc", "dev", "paused:Paused", *OWN_HOST]
+        streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        with log.open("w") as file, subprocess.Popen(words, stderr=file, **streams) as command:
+            try:
+                target = command.stdout.readline().split()[-1].decode()
+                with RpcClient(target, timeout_s=START_S, state_dir="state") as client:
+                    yield command, client
+            finally:
+                command.terminate()
+
+    log = folder / "log"
+    Path("paused.py").write_text(PAUSING)
+    with running() as (command, client):
+        process = psutil.Process(client.call("Paused.pid"))
+        call = client.future("Paused.debug")
+        wait_until(lambda: log.read_text().endswith("Paused | (Pdb) "), START_S)
+        threading.Event().wait(4)  # A loop counts as blocked after 2 s.
+        process.suspend()  # as the debugger of an IDE does
+        threading.Event().wait(4)  # A server counts as lost after 3 s.
+        process.resume()
+        command.stdin.write(b"p value\nc\n")
+        assert call.result() == 42
+        wait_until(lambda: "(Pdb) 41\n" in log.read_text())
+        assert "WARNING" not in log.read_text()
+        process.kill()  # A crash is still noticed long before the pause would end.
+        wait_until(lambda: "lost" in log.read_text(), START_S)
+    with running() as (_, client):
+        assert client.call("Paused.pid") != process.pid
+    assert "another cluster" not in caplog.text

@@ -290,6 +290,15 @@ def test_another_cluster_is_taken_after_three_pulls_without_ours() -> None:
     ]
 
 
+def test_the_map_of_a_temporary_cluster_is_replaced_at_once_and_silently() -> None:
+    actions = answer_all(cache_of(), [MapAnswer(published(3, 5, cluster="dev-1")), stranger()])
+    assert adopted(actions) == [(3, 5), (1, 1)]
+    assert not [action for action in actions if isinstance(action, Note)]
+    # A real cluster does not give way to a temporary one any sooner than to another.
+    actions = answer_all(cache_of(), [MapAnswer(published(3, 5)), stranger(1, "dev-1")])
+    assert adopted(actions) == [(3, 5)]
+
+
 def test_one_center_with_our_cluster_starts_the_count_over() -> None:
     cache = cache_of()
     answers = [MapAnswer(published(3, 5)), *[stranger()] * 8, MapAnswer(None), *[stranger()] * 8]

@@ -85,10 +85,11 @@ def run(given: argparse.Namespace) -> ExitStatus:
         has_docs = settings.monitor_pages and _has_pages()
         launch = Launch(
             _flags_of(given, host, target),
-            _environment(target, folder, settings.token_file),
+            _environment(target, folder, settings.token_file) | _for_debuggers(settings),
             host,
             keeps_port=settings.processes == 1,  # Several would need the next ports as well.
             docs_url=f"{'https' if has_tls else 'http'}://{{}}/docs" if has_docs else "",
+            settings_files=list(filter(None, (".env", given.config, config_in(os.environ)))),
         )
         for number, (each, label) in enumerate(zip(given.targets, labels, strict=True)):
             services.append(Service(each, label, launch, log, folder / f"imports-{number}"))
@@ -180,6 +181,15 @@ def _flags_of(given: argparse.Namespace, host: str, target: str) -> list[str]:
         elif value is not None:
             flags += [f"--{flag}={each}" for each in (value if type(value) is list else [value])]
     return flags
+
+
+def _for_debuggers(settings: ServerSettings) -> dict[str, str]:
+    """Return the variables with which a paused process is neither given up nor replaced."""
+    from libevrpc.cli.dev.center import PAUSE_MAX_S
+
+    values = {"client_timeout_s": PAUSE_MAX_S, "process_timeout_s": 0}
+    unset = values.keys() - settings._given_names_()
+    return {f"{PREFIX}SERVER_{name.upper()}": str(values[name]) for name in unset}
 
 
 def _environment(target: str, folder: Path, token_file: str) -> dict[str, str]:

@@ -161,7 +161,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
 
     made: list[RpcServer] = []
     if given.imports_file:
-        sys.meta_path.insert(0, ImportRecorder(given.imports_file))
+        sys.meta_path.insert(0, recorder := ImportRecorder(given.imports_file))
+        sys.addaudithook(recorder.record_settings_file)
     arguments = settings_in(given)
     if "edition" in arguments:  # It is also for the clients and the server that the program makes.
         os.environ[EDITION_VARIABLE] = arguments["edition"]

@@ -10,14 +10,17 @@ from pathlib import Path
 
 from libevrpc import RpcClient
 from libevrpc.cli.children import Child
-from libevrpc.cli.dev.log import CENTER_LABEL, LabelledLog, read_lines
+from libevrpc.cli.dev.log import CENTER_LABEL, LabelledLog, LineReader
 from libevrpc.cli.dev.ports import free_port
+from libevrpc.cluster.clustermap import TEMPORARY_PREFIX
 from libevrpc.config.loading import INTERNAL, PREFIX
 from libevrpc.errors import ConfigError, RpcError
 from libevrpc.gen import center_pb2
 from libevrpc.net.addresses import format_address
 
 USUAL_PORT = 8899
+PAUSE_MAX_S = 3000.0
+"""How long a service may be silent. The debugger of an IDE stops all threads of its process."""
 _TRIES_MAX = 3
 """Another program may take a free port before the center has started."""
 _STOP_S = 2.0
@@ -56,11 +59,15 @@ class TemporaryCenter:
         centers_list.write_text(f"1 {host} {free_port(host)} {port}\n")
         environment = {name: each for name, each in os.environ.items() if not _is_setting(name)}
         environment[f"{PREFIX}CENTER_SLOW_START_S"] = "0"
+        # The end of a process is still noticed at once, since its port then refuses connections.
+        environment[f"{PREFIX}CENTER_EXPIRY_S"] = str(PAUSE_MAX_S)
+        environment[f"{PREFIX}CENTER_SUSPECT_MAX_S"] = str(PAUSE_MAX_S + 1)
         files = "--centers-list", str(centers_list), "--data-dir", str(folder / "center")
+        cluster = "--id", "1", "--new-cluster", "--prefix-of-id", TEMPORARY_PREFIX
         self._child = Child(
             # With -P, a module of the user's is not taken for the package `center`.
             [sys.executable, "-P", "-m", "center", "--parent-fd"],
-            ["--id", "1", "--new-cluster", "--log-level", "warning", *files],
+            [*cluster, "--log-level", "warning", *files],
             env=environment,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -69,7 +76,7 @@ class TemporaryCenter:
         process = self._child.process
         assert process.stdout is not None
         assert process.stderr is not None
-        read_lines(process.stderr, partial(log.write, CENTER_LABEL))
+        LineReader(process.stderr, partial(log.write, CENTER_LABEL))
         with process.stdout:
             return str(process.stdout.readline(), errors="replace").strip()
 

@@ -1,4 +1,4 @@
-"""Find out which files a service has imported, and whether one of them has changed since.
+"""Find out on which files a service depends, and whether one of them has changed since.
 
 The service appends a line to a file for each import, and `libevrpc dev` reads these lines. It polls
 the files, since notifications do not cross the mounts of containers and virtual machines.
@@ -9,11 +9,16 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
+from typing import Any
+
+_SETTINGS_FILE = re.compile(r"\.env(\..*)?|.*\.(env|ini)")
+"""Other files that a service opens may be its data, whose changes must not restart it."""
 
 
 def stamp_of(path: str) -> str:
@@ -44,8 +49,27 @@ class ImportRecorder:
             if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
                 if spec.has_location and spec.origin:
                     self._record([(spec.origin, spec.cached)])
+                else:  # A namespace package may still get its first file.
+                    self._record_absent(spec.submodule_search_locations or (), "__init__")
                 return spec
+        self._record_absent(sys.path if path is None else path, name.rpartition(".")[2])
         return None
+
+    def _record_absent(self, folders: Iterable[str], name: str) -> None:
+        """Record the places in which a missing module or package may appear."""
+        bases = [
+            os.path.join(each, name) for each in map(str, folders) if os.path.isdir(each or ".")
+        ]
+        places = (base + suffix for base in bases for suffix in (".py", ""))
+        self._record((each, None) for each in places if not os.path.exists(each))
+
+    def record_settings_file(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Record a file of settings that the program opens; for `sys.addaudithook`."""
+        # The event has the path or descriptor, the mode and the flags (Python's "Audit events").
+        if event == "open" and isinstance(arguments[0], str | os.PathLike):
+            path = os.fsdecode(arguments[0])
+            if _SETTINGS_FILE.fullmatch(os.path.basename(path)):
+                self._record([(path, None)], is_own=bool(arguments[2] & (os.O_WRONLY | os.O_RDWR)))
 
     def record_loaded(self) -> None:
         """Record all modules, including those that a program has loaded from a path itself."""
@@ -53,9 +77,9 @@ class ImportRecorder:
         files = (vars(each).get("__file__") for each in modules)
         self._record((each, None) for each in files if isinstance(each, str))
 
-    def _record(self, files: Iterable[tuple[str, str | None]]) -> None:
-        """Append a line for each source file and its bytecode."""
-        rows = ([os.path.abspath(source), stamp_of(source), cached] for source, cached in files)
+    def _record(self, files: Iterable[tuple[str, str | None]], is_own: bool = False) -> None:
+        """Append a line for each source file and its bytecode; `is_own`: the service writes it."""
+        rows = ([os.path.abspath(each), stamp_of(each), cached, is_own] for each, cached in files)
         lines = (f"{json.dumps(each)}\n" for each in rows)
         # The processes of a server share the file, so their lines go in one unbuffered write.
         with contextlib.suppress(OSError), open(self._path, "ab", buffering=0) as record:
@@ -75,9 +99,12 @@ class ImportedFiles:
     Args:
         record: the file that its `ImportRecorder` writes.
         folders: where its own module may lie.
+        always: further files to watch.
     """
 
-    def __init__(self, record: Path, folders: Iterable[str]) -> None:
+    def __init__(self, record: Path, folders: Iterable[str], always: Iterable[str] = ()) -> None:
+        self._always = list(map(os.path.abspath, always))
+        self._written: set[str] = set()  # A restart for these would lead to the next one.
         self.record = record
         self._read_bytes = 0
         self._stamps: dict[str, str] = {}
@@ -92,13 +119,16 @@ class ImportedFiles:
                 os.unlink(self._bytecode[path])
         self.record.write_bytes(b"")
         self._read_bytes = 0
-        self._stamps.clear()
+        self._stamps = {path: stamp_of(path) for path in self._always}
         self._modules = {folder: _modules_in(folder) for folder in self._modules}
 
     def changed(self, stamp: Callable[[str], str]) -> list[str]:
         """Return the files whose stamps are no longer those of their import."""
         self._read_new_lines()
-        return [path for path, imported in self._stamps.items() if stamp(path) != imported]
+        paths = [path for path, imported in self._stamps.items() if stamp(path) != imported]
+        if paths:  # The service records a write before it makes it.
+            self._read_new_lines()
+        return [each for each in paths if each not in self._written]
 
     def added(self) -> list[str]:
         """Return the modules that have appeared beside its files since the start."""
@@ -117,11 +147,13 @@ class ImportedFiles:
                 with contextlib.suppress(ValueError):  # A killed process may have cut a line off.
                     self._add(*json.loads(line))
 
-    def _add(self, path: str, stamp: str, bytecode: str | None) -> None:
+    def _add(self, path: str, stamp: str, bytecode: str | None, is_own: bool) -> None:
         self._stamps.setdefault(path, stamp)
+        if is_own:
+            self._written.add(path)
         if bytecode and bytecode != path:
             self._bytecode[path] = bytecode
-        if (folder := os.path.dirname(path)) not in self._modules:
+        if stamp and (folder := os.path.dirname(path)) not in self._modules:
             self._modules[folder] = _modules_in(folder)
 
 

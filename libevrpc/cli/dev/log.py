@@ -38,16 +38,20 @@ class LabelledLog:
         self._lock = threading.RLock()
         self._held: list[str] | None = []
         self._is_closed = False
+        self._open_label = ""  # of the last line, if that is unfinished
 
-    def write(self, label: str, line: str) -> None:
-        """Add one line."""
-        text = f"{self._prefixes[label]} {line}\n"
+    def write(self, label: str, line: str, ends: bool = True) -> None:
+        """Add one line; unless it `ends`, the next text with this label continues it."""
         with self._lock:
+            text = line + "\n" * ends
+            if label != self._open_label:
+                text = "\n" * bool(self._open_label) + f"{self._prefixes[label]} {text}"
+            self._open_label = "" if ends else label
             if self._held is None:
                 self._print(text)
                 return
             self._held.append(text)
-            if len(self._held) > _HELD_LINES_MAX:
+            if len(self._held) > _HELD_LINES_MAX or not ends:  # A prompt waits for its answer.
                 self.release()
 
     def release(self) -> None:
@@ -68,14 +72,48 @@ class LabelledLog:
                 print(text, end="", file=sys.stderr, flush=True)
 
 
-def read_lines(pipe: IO[bytes], on_line: Callable[[str], object]) -> threading.Thread:
-    """Start a thread that passes on each line of a pipe, and closes the pipe at its end."""
+class LineReader:
+    """Passes on each line of a pipe from a thread of its own, and closes the pipe at its end.
 
-    def read() -> None:
+    Args:
+        on_text: gets a line, or a part of one, and whether the line ends with it.
+    """
+
+    def __init__(self, pipe: IO[bytes], on_text: Callable[[str, bool], object]) -> None:
+        self._on_text = on_text
+        self._lock = threading.Lock()
+        self._unfinished = b""
+        self._has_waited = False
+        self.thread = threading.Thread(
+            target=self._read, args=(pipe,), name="libevrpc-output", daemon=True
+        )
+        self.thread.start()
+
+    def _read(self, pipe: IO[bytes]) -> None:
         with pipe:
-            while line := pipe.readline(_LINE_BYTES_MAX):
-                on_line(line.decode(errors="backslashreplace").rstrip("\r\n"))
+            while data := os.read(pipe.fileno(), _LINE_BYTES_MAX):
+                with self._lock:
+                    *lines, self._unfinished = (self._unfinished + data).split(b"\n")
+                    self._has_waited = False
+                    for line in lines:
+                        self._on_text(_text_of(line), True)
+                    if len(self._unfinished) >= _LINE_BYTES_MAX:
+                        self._pass_unfinished(True)
+        with self._lock:
+            self._pass_unfinished(True)
 
-    thread = threading.Thread(target=read, name="libevrpc-output", daemon=True)
-    thread.start()
-    return thread
+    def show_prompt(self) -> None:
+        """Pass on an unfinished line that has not grown since the last call, such as "(Pdb) "."""
+        with self._lock:
+            if self._has_waited:
+                self._pass_unfinished(False)
+            self._has_waited = True
+
+    def _pass_unfinished(self, ends: bool) -> None:
+        if self._unfinished:
+            self._on_text(_text_of(self._unfinished), ends)
+            self._unfinished = b""
+
+
+def _text_of(line: bytes) -> str:
+    return line.decode(errors="backslashreplace").rstrip("\r")

@@ -60,6 +60,14 @@ def thread_stacks(threads: Collection[int]) -> dict[int, Stack]:
     return {each: _stack_from(frames[each]) for each in threads if each in frames}
 
 
+def has_thread_in_debugger() -> bool:
+    """Return True if another thread waits in pdb, or in any debugger that is built on `bdb`."""
+    if "bdb" not in sys.modules:
+        return False
+    stacks = thread_stacks([each.ident or 0 for each in threading.enumerate()])
+    return any(f"{os.sep}bdb.py:" in line for stack in stacks.values() for line in stack)
+
+
 def _stack_from(innermost: FrameType | None) -> Stack:
     places = []
     while innermost is not None:

@@ -25,7 +25,7 @@ from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.table import CallHost
 from libevrpc.server.executors.executors import runs_inline
 from libevrpc.server.monitoring import running
-from libevrpc.server.monitoring.stacks import Stack, thread_stacks
+from libevrpc.server.monitoring.stacks import Stack, has_thread_in_debugger, thread_stacks
 
 if TYPE_CHECKING:
     import asyncio
@@ -190,6 +190,8 @@ class StuckWatch:
             and not (blocked_s and call.entry.is_async)
         ]
         self._plan(self._next_check_s(calls, bool(stuck), now_s))
+        if (stuck or blocked_s) and has_thread_in_debugger():  # Other calls may wait for that one.
+            stuck, blocked_s = [], 0.0
         self._note(stuck, blocked_s, now_s)
 
     def _check_loop(self, now_s: float) -> float:
