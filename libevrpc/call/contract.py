@@ -255,12 +255,13 @@ class MethodContract:
         try:
             keywords = asdict(self.arguments.decode(payload, content_type))
         except RpcError as error:
+            if _is_array(payload, content_type):
+                return self.decode_request(self._by_name(payload, content_type), content_type)
+            self.arguments.list_invalid_fields(error, payload, content_type)
             if error.text.startswith("Object contains unknown field"):
                 text = f"arguments do not fit {self.name}{self.shown_signature()}: {error.text}"
-                raise RpcError.from_errno(error.errno, text) from None
-            if not _is_array(payload, content_type):
-                raise
-            return self.decode_request(self._by_name(payload, content_type), content_type)
+                raise RpcError.from_errno(error.errno, text, error.details) from None
+            raise
         if self._has_optional:
             keywords = {name: value for name, value in keywords.items() if value is not UNSET}
         return [], keywords
@@ -268,7 +269,11 @@ class MethodContract:
     def decode_message(self, payload: bytes, content_type: int) -> Any:
         """Read and validate a message of a stream of requests: `Arguments`, or an item."""
         if _is_array(payload, content_type):
-            return self.item.decode(payload, content_type)[0]
+            try:
+                return self.item.decode(payload, content_type)[0]
+            except RpcError as error:
+                self.item.list_invalid_fields(error, payload, content_type)
+                raise
         _, keywords = self.decode_request(payload, content_type)
         return Arguments((), keywords)
 

@@ -23,7 +23,7 @@ from libevrpc.encoding.typed.models.mark import marks_as_note, may_name_members,
 from libevrpc.encoding.typed.other_types import Plain, Value, is_array, is_model
 from libevrpc.encoding.typed.places import place_of
 from libevrpc.encoding.typed.plans import PostInitPlan, plan_for
-from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, unfit_for
+from libevrpc.encoding.typed.problems import PROBLEM_CHARACTERS_MAX, REFUSALS, UnfitError, unfit_for
 from libevrpc.encoding.typed.readers import Reader
 from libevrpc.encoding.typed.record_form import RecordForm
 from libevrpc.encoding.typed.records import KEPT_MAX, record_of
@@ -56,8 +56,6 @@ __all__ = [
 ]
 
 _INVALID = (*REFUSALS, RecursionError)
-_PROBLEM_CHARACTERS_MAX = 300
-"""msgspec quotes a wrong value in full."""
 _HAS_RUN = " (the method has run)"
 _HAS_RUN_BUT_DIFFERS = " (the method has run, but its annotation cannot read the reply)"
 
@@ -169,6 +167,16 @@ class Codec:
             if isinstance(exc, _INVALID):
                 raise self._error(exc) from None
             raise  # a fault of a `__post_init__`, which a server logs as its own
+
+    def list_invalid_fields(self, error: RpcError, payload: Any, content_type: int) -> None:
+        """Give an error of `decode` the details that name all invalid fields of its message."""
+        from libevrpc.encoding.typed.invalid_fields import Search
+
+        cause = error.__context__
+        is_of_field = isinstance(cause, REFUSALS) and not isinstance(cause, values.BoundError)
+        if isinstance(cause, Exception) and is_of_field and not _is_malformed(cause):
+            search = Search(unfit_for(cause), content_type == JSON)
+            error.details = search.details(self._form, payload, self._name, "[0]" * self._boxed)
 
     def _checked_long(self, payload: Any, content_type: int) -> object:
         """Return a long message as it is to be read.
@@ -398,7 +406,7 @@ def _text_of(error: Exception, name: str = "", boxed: bool = False) -> str:
     if boxed:
         path = path.removeprefix("[0]")
     path = (name + path).removeprefix(".")
-    problem = found.problem[:_PROBLEM_CHARACTERS_MAX]
+    problem = found.problem[:PROBLEM_CHARACTERS_MAX]
     if path:
         return f"{path}: {problem}"
     return problem

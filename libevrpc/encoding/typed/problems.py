@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypeVar
 
 REFUSALS: Final = (ValueError, TypeError, AssertionError)
 """The exceptions with which a program's own validation refuses a value."""
+MISSING: Final = "this required field is missing"
+PROBLEM_CHARACTERS_MAX: Final = 300
+"""msgspec quotes a wrong value in full."""
 _PLACE = re.compile(r"(.*) - at (`key` in )?`\$([^`]*)`", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(.*)`")
 """These two match msgspec's texts. Its errors have no attribute for the path."""
@@ -17,7 +20,16 @@ _Made = TypeVar("_Made")
 
 
 class UnfitError(ValueError):
-    """A value does not fit. Each container that the error passes adds a step to its path."""
+    """A value does not fit. Each container that the error passes adds a step to its path.
+
+    Attributes:
+        listed: all that Pydantic has found in one part, each with its path in that part. The first
+            one is this error.
+        is_cut: Pydantic has found more than it lists.
+    """
+
+    listed: Sequence[tuple[str, str]] = ()
+    is_cut = False
 
     def __init__(self, problem: str, path: str = "") -> None:
         super().__init__(problem)
@@ -26,9 +38,23 @@ class UnfitError(ValueError):
 
     def within(self, *keys: object) -> UnfitError:
         """Put names of fields, keys or indexes before the path; return the error itself."""
-        for key in reversed(keys):
-            self.path = _step(key) + self.path
+        self.path = path_of(keys) + self.path
         return self
+
+    def all_problems(self) -> list[tuple[str, str]]:
+        """Return the whole path and the text of each problem."""
+        part = self.part_path or ""
+        return [(part + path, text) for path, text in self.listed] or [(self.path, self.problem)]
+
+    @property
+    def part_path(self) -> str | None:
+        """The path of the part that Pydantic has refused; None for any other error."""
+        return self.path.removesuffix(self.listed[0][0]) if self.listed else None
+
+
+def path_of(keys: Iterable[object]) -> str:
+    """Return the path that names of fields, keys and indexes make."""
+    return "".join(map(_step, keys))
 
 
 def _step(key: object) -> str:
@@ -58,7 +84,7 @@ def unfit_for(error: Exception) -> UnfitError:
         if is_in_key:
             problem = f"a key: {problem}"
     if missing := _MISSING.fullmatch(problem):
-        return UnfitError("this required field is missing", f"{path}.{missing[1]}")
+        return UnfitError(MISSING, f"{path}.{missing[1]}")
     # Of the extensions of msgpack, a program sends only a datetime by mistake.
     return UnfitError(problem.replace("got `ext`", "got `datetime`"), path)
 

@@ -134,13 +134,14 @@ class Outcome {
   // Show the `error` object of a reply; see `call_mapping.error_body`.
   fail({code, text, details, origin}, httpStatus) {
     // A declared exception has the keys of `declared_errors`.
-    const {"error-type": name, "error-fields": fields, ...others} = details ?? {};
+    const {"error-type": name, "error-fields": fields, "invalid-fields": invalid, ...others} = details ?? {};
     for (const onlyForProxies of ["error-state", "error-bases", "error-members"]) delete others[onlyForProxies];
     this.end(code, "bad", httpStatus);
     this.output.append(make("div", {className: "failure"},
       make("div", {className: "doc"}, shortened(text, RESULT_CHARACTERS_MAX)),
       name && make("p", {}, "Declared exception ", make("b", {}, name)),
       fields && jsonBlock(fields),
+      invalid && jsonBlock(invalid),
       ...Object.entries(others).map(([key, value]) => make("p", {}, `${key}: ${value}`)),
       origin && make("p", {}, `Origin: ${origin}`)));
   }

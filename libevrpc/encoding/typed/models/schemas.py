@@ -16,7 +16,7 @@ from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.models.unset import MARK
 from libevrpc.encoding.typed.other_types import Plain, Value, pydantic_fields
 from libevrpc.encoding.typed.places import hints_in, place_of, records_in
-from libevrpc.encoding.typed.problems import UnfitError, unsendable
+from libevrpc.encoding.typed.problems import UnfitError, path_of, unsendable
 from libevrpc.encoding.typed.records import KEPT_MAX, Record, record_of, records_among
 
 Node = dict[str, Any]
@@ -73,6 +73,7 @@ class InvalidError(UnfitError):
         self.errors: list[pydantic_core.ErrorDetails] = []
         if count > _ERRORS_READ_MAX:
             super().__init__(f"{count} values in it are wrong or missing")
+            self.is_cut = True
             return
         self.errors = error.errors(include_url=False, include_context=False, include_input=False)
         problem = self.errors[0]["msg"]
@@ -80,6 +81,7 @@ class InvalidError(UnfitError):
             problem += f" (and {count - 1} more)"
         super().__init__(problem)
         self.within(*self.errors[0]["loc"])
+        self.listed = [(path_of(each["loc"]), each["msg"]) for each in self.errors]
 
 
 class WrongTypeError(ValueError):

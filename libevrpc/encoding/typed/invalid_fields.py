@@ -1,0 +1,124 @@
+"""Finds all invalid fields of a refused request, and lists them for `RpcError.details`.
+
+msgspec stops at the first one. So the message is split into its parts, and each is read alone.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from libevrpc.encoding.typed.forms import ArrayForm, Form, MapForm, TupleForm, UnionForm
+from libevrpc.encoding.typed.problems import (
+    MISSING,
+    PROBLEM_CHARACTERS_MAX,
+    REFUSALS,
+    UnfitError,
+    path_of,
+    unfit_for,
+)
+from libevrpc.encoding.typed.readers import Reader
+from libevrpc.encoding.typed.record_form import RecordForm
+from libevrpc.encoding.typed.records import KEPT_MAX
+from libevrpc.encoding.typed.writing import Reading
+
+FIELDS_KEY = "invalid-fields"
+CUT_KEY = "invalid-fields-cut"
+LIST_BYTES_MAX = 4096
+"""gRPC's peers may refuse trailers above 8 KiB (PROTOCOL-HTTP2), and the text is among them."""
+MESSAGE_BYTES_MAX = 256 * 1024
+PARTS_MAX = 5000
+DEPTH_MAX = 16
+"""These three keep the search below about 50 ms, since any caller can cause it."""
+
+_reader_of = lru_cache(KEPT_MAX)(Reader)
+
+
+class Search:
+    """One search for the invalid fields of a message.
+
+    Args:
+        first: the error with which its reading has ended.
+    """
+
+    def __init__(self, first: UnfitError, is_json: bool) -> None:
+        self._first = first
+        self._how = Reading(False, is_json)
+        self._decode = msgspec.json.decode if is_json else msgspec.msgpack.decode
+        self._parts_left = PARTS_MAX
+        self._is_cut = False
+
+    def details(self, form: Form, message: Any, name: str, prefix: str) -> dict[str, str]:
+        """Return the details of the error. In each path, `name` replaces the `prefix`."""
+        self._is_cut = len(message) > MESSAGE_BYTES_MAX
+        found = [] if self._is_cut else list(self._in_parts(form, message, ()))
+        entries: list[str] = []
+        room = LIST_BYTES_MAX - 1
+        for error in found or [self._first]:
+            self._is_cut |= error.is_cut
+            for path, problem in error.all_problems():
+                field = (name + path.removeprefix(prefix)).removeprefix(".")
+                entry = {"field": field, "problem": problem[:PROBLEM_CHARACTERS_MAX]}
+                room -= len(text := json.dumps(entry)) + 2
+                if room >= 0:
+                    entries.append(text)
+        details = {FIELDS_KEY: f"[{', '.join(entries)}]"}
+        return details | {CUT_KEY: "true"} if self._is_cut or room < 0 else details
+
+    def _in_parts(
+        self, form: Form, message: Any, place: tuple[object, ...]
+    ) -> Iterator[UnfitError]:
+        """Yield the errors in the parts of a value that is known to be invalid."""
+        try:
+            parts = list(self._split(form, message))
+        except (ValueError, RecursionError):  # It is no container of the annotated kind.
+            return
+        for key, part, value in parts:
+            self._parts_left -= 1
+            if self._parts_left < 0 or len(place) >= DEPTH_MAX:
+                self._is_cut = True
+                return
+            if part is None:
+                yield UnfitError(value).within(*place, key)
+            elif error := self._error_of(part, value, (*place, key)):
+                self._parts_left -= len(error.listed)
+                yield from list(self._in_parts(part, value, (*place, key))) or [error]
+
+    def _error_of(self, form: Form, message: Any, place: tuple[object, ...]) -> UnfitError | None:
+        """Read one part, unless the first error is that of Pydantic for it."""
+        if self._first.part_path == path_of(place):  # The program's validators need not run again.
+            return self._first
+        try:
+            _reader_of(form).read(message, self._how)
+        except REFUSALS as exc:
+            return unfit_for(exc).within(*place)
+        except Exception:  # noqa: BLE001 - a validator's own fault must not hide the refusal
+            self._is_cut = True
+        return None
+
+    def _split(self, form: Form, message: Any) -> Iterator[tuple[object, Form | None, Any]]:
+        """Yield the key, the form and the bytes of each part; without a form, its problem."""
+        if isinstance(form, UnionForm):
+            members = [each for each in form.parts if type(None) not in each.classes]
+            form = members[0] if len(members) == 1 else form
+        if isinstance(form, RecordForm) and not form.record.is_array:
+            given = self._decode(message, type=dict[str, msgspec.Raw])
+            for field, part in zip(form.fields, form.parts, strict=True):
+                if field.key in given:
+                    yield field.key, part, given.pop(field.key)
+                elif field.required:
+                    yield field.key, None, MISSING
+            for key in given if form.record.forbids_unknown else ():
+                if key not in form.record.tag_map():
+                    yield key, None, "there is no such field"
+        elif isinstance(form, MapForm):
+            for key, value in self._decode(message, type=dict[Any, msgspec.Raw]).items():
+                yield key, form.parts[1], value
+        elif isinstance(form, ArrayForm):
+            items = self._decode(message, type=list[msgspec.Raw])[: PARTS_MAX + 1]
+            parts = form.parts if isinstance(form, TupleForm) else form.parts * len(items)
+            yield from zip(range(len(items)), parts, items, strict=True)
