@@ -24,6 +24,7 @@ from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from libevrpc.aliases import also_named
+from libevrpc.config.loading import WithoutAgent
 from libevrpc.errors import UsageError
 from libevrpc.native import accelerated
 
@@ -187,6 +188,21 @@ def _always_makes_generator(function: Any) -> bool:
 def _has_code(function: object) -> bool:
     """Return False for a mock of a function: `inspect` finds every flag set in its mocked code."""
     return isinstance(getattr(getattr(function, "__code__", None), "co_flags", 0), int)
+
+
+class _Agent:
+    """Lets a tracing agent add an interceptor to each new server and client of the program."""
+
+    around: Callable[[tuple[Interceptor, ...]], Iterable[Interceptor]] | None = None
+
+    def added_to(self, own: Iterable[Interceptor]) -> Iterable[Interceptor]:
+        """Return the interceptors to run in place of a server's or a client's own."""
+        if self.around is None or isinstance(own, WithoutAgent):
+            return own
+        return self.around(Chain(own).interceptors)
+
+
+agent = _Agent()
 
 
 class Chain:

@@ -22,7 +22,7 @@ from libevrpc.aliases import also_named
 from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
 from libevrpc.balancing.breaker import BreakerPolicy
 from libevrpc.balancing.retry import RetryBudget
-from libevrpc.call.interception import Chain, Interceptor
+from libevrpc.call.interception import Chain, Interceptor, agent
 from libevrpc.call.scope import current_scope
 from libevrpc.call.stream import Stream
 from libevrpc.channel.channel import Channel
@@ -147,7 +147,7 @@ class ClientBase:
         ssl_context: ssl.SSLContext | None = None,
         **settings: Unpack[ClientArguments],
     ) -> None:
-        self._chain = Chain(interceptors)
+        self._chain = Chain(agent.added_to(interceptors))
         self._ssl_context = ssl_context
         self._balancer_class = _own_balancer(balancer)
         given = {

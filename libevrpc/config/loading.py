@@ -44,7 +44,19 @@ CONFIG_VARIABLE = f"{PREFIX}CONFIG"
 """Names the ini file of everything that is given none."""
 NO_CONFIG = os.devnull
 """As `config`, this reads no file, not even that of `CONFIG_VARIABLE`."""
-INTERNAL: Mapping[str, Any] = {"config": NO_CONFIG, "edition": compat.DEFAULT_EDITION}
+
+
+class WithoutAgent(tuple[Any, ...]):
+    """As `interceptors`, these are all: a tracing agent adds none."""
+
+    __slots__ = ()
+
+
+INTERNAL: Mapping[str, Any] = {
+    "config": NO_CONFIG,
+    "edition": compat.DEFAULT_EDITION,
+    "interceptors": WithoutAgent(),
+}
 """Arguments for the library's own servers and clients, which a program's choices must not alter."""
 FILE_PLACE = "config"
 """With `reload_rules`, `Settings.places` has the absolute path of the ini file under this key."""

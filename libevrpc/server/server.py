@@ -12,7 +12,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc import gil
 from libevrpc.aliases import also_named
-from libevrpc.call.interception import Interceptor
+from libevrpc.call.interception import Interceptor, agent
 from libevrpc.call.service import declared_key
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.server_settings import ServerSettings
@@ -110,7 +110,12 @@ class RpcServer:
             self.settings = adjusted(self.settings, {"tls": "required"})
         hooks = Hooks(owners_of_server(lifespan, on_start, on_stop))
         self._parts = ServerParts(
-            self, self._part_factories_(), interceptors, ssl_context, ready_check, hooks
+            self,
+            self._part_factories_(),
+            agent.added_to(interceptors),
+            ssl_context,
+            ready_check,
+            hooks,
         )
 
     def _part_factories_(self) -> PartFactories:

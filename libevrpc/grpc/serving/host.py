@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Executor
@@ -16,7 +17,7 @@ import grpc
 
 from libevrpc.aliases import also_named
 from libevrpc.compat import Rule
-from libevrpc.config.loading import load_settings
+from libevrpc.config.loading import WithoutAgent, load_settings
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.grpc.options import Options
@@ -84,7 +85,10 @@ class Host(RpcServer):
         if theirs or self._only_asked:
             defaults["monitor_pages"] = False
         self._receive_bytes_max = calls.receive_bytes_max
-        super().__init__(interceptors=ours, **beneath(defaults, outside, settings))
+        # OpenTelemetry's instrumentation of grpcio wraps the factory, and makes the spans itself.
+        is_traced = is_installed and "opentelemetry.instrumentation.grpc" in sys.modules
+        own = WithoutAgent(ours) if is_traced else ours
+        super().__init__(interceptors=own, **beneath(defaults, outside, settings))
         self.parts = parts_of(self)
         if is_installed:  # the log of a program that knows nothing of libevrpc stays as it is
             self.parts.lifecycle.log_level = logging.DEBUG
