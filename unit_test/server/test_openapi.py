@@ -5,7 +5,8 @@ import math
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, make_dataclass
-from typing import Annotated, Literal
+from datetime import date, datetime, time, timedelta
+from typing import Annotated, Literal, NamedTuple, TypedDict
 
 import jsonschema
 import msgspec
@@ -199,6 +200,72 @@ def test_a_field_that_callers_may_omit_has_no_default():
     assert parcel["required"] == ["wrapping"]
     assert parcel["properties"]["count"]["description"] == "How many.\n\nDefault: `3`"
     assert parcel["properties"]["default"]["description"] == 'Default: `"ä"`'
+
+
+class Shift(NamedTuple):
+    name: str
+    start: time
+
+
+class Stamp(msgspec.Struct, tag=True, array_like=True):
+    at: datetime
+    name: str
+
+
+class Log(TypedDict):
+    last: dict[str, datetime]
+
+
+@dataclass
+class Visit:
+    name: str
+    at: datetime | None
+    day: date
+    length: timedelta
+    local: Annotated[datetime, msgspec.Meta(tz=False)]
+    shifts: list[Shift]
+    stamp: Stamp
+    log: Log
+    span: tuple[str, datetime]
+    mixed: list[str] | dict[str, datetime]
+    before: "Visit | None" = None
+
+
+def test_times_outside_models_have_their_formats():
+    @libevrpc.service
+    class Diary:
+        def add(self, visit: Visit, until: datetime, names: list[str] | time) -> set[datetime]: ...
+
+        def echo(self, at: datetime, hour: time, day: date, length: timedelta) -> None: ...
+
+    def formats(schema):
+        found = schemas_within([schema])
+        return [each.get("format") for each in found if each.get("type") == "string"]
+
+    document = document_of(Diary())
+    schemas = document["components"]["schemas"]
+    fields = schemas["Visit"]["properties"] | schemas["Diary.add"]["properties"]
+    assert {key: formats(each) for key, each in fields.items() if formats(each)} == {
+        "name": [None],
+        "at": ["date-time"],
+        "day": ["date"],
+        "length": ["duration"],
+        "local": [None],
+        "span": [None, "date-time"],
+        "mixed": [None, "date-time"],
+        "until": ["date-time"],
+        "names": ["time", None],
+    }
+    assert formats(schemas["Shift"]) == [None, "time"]
+    assert formats(schemas["Stamp"]) == [None, "date-time", None]
+    assert formats(schemas["Log"]) == ["date-time"]
+    result = document["paths"]["/Diary/add"]["post"]["responses"]["200"]
+    assert formats(schema_in(document, result)) == ["date-time"]
+    sent = {"at": "2031-02-03t04:05:06.7z", "hour": "04:05:06+02:00", "day": "2031-02-03"}
+    with testing.serve(Diary()) as served:
+        for length, status in (("P1DT2H3M4S", 200), ("P1M", 400)):
+            body = json.dumps(sent | {"length": length})
+            assert get(served.address, "/Diary/echo", body)[0] == status
 
 
 def test_it_needs_the_token_and_names_it(tmp_path):

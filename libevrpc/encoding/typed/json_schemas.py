@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from datetime import datetime, time
 from enum import Enum, EnumType, Flag
+from itertools import product
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -21,8 +23,17 @@ from libevrpc.encoding.typed.client_generators import (
 )
 from libevrpc.encoding.typed.contents import COLLECTIONS, holds
 from libevrpc.encoding.typed.definitions import hidden_fields
-from libevrpc.encoding.typed.forms import Form, PydanticForm, WireTypes, forms_in
-from libevrpc.encoding.typed.other_types import SCALARS, Value, is_array
+from libevrpc.encoding.typed.forms import (
+    ArrayForm,
+    ConvertedForm,
+    Form,
+    MapForm,
+    PydanticForm,
+    UnionForm,
+    WireTypes,
+    forms_in,
+)
+from libevrpc.encoding.typed.other_types import SCALARS, TIMES, Value, is_array
 from libevrpc.encoding.typed.places import hints_in
 from libevrpc.encoding.typed.record_form import RecordForm
 from libevrpc.encoding.typed.records import Field, Record, record_of
@@ -44,8 +55,8 @@ def schemas_of(
     A class that is written otherwise than it is read, as with a computed field, gets a second
     schema whose name ends with "-Output".
 
-    A `datetime` gets the format `date-time` only with `msgspec.Meta(tz=True)`, because that format
-    requires an offset and a naive value stays naive.
+    A `datetime` has the format `date-time` and a `time` has `time`, as with Pydantic, though a
+    naive value lacks the offset that they require. One with `msgspec.Meta(tz=False)` has neither.
     """
     hints = [*inputs, *outputs]
     forms = list(map(form_of, hints))
@@ -82,7 +93,8 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
         of_parts[choice] = {_CHOICE: index}
         members += choice.parts
     secretive = [e for e in every if isinstance(e, RecordForm) and _with_hidden_defaults(e.record)]
-    members += secretive  # Their references lead to their schemas.
+    timed = [e for e in every if isinstance(e, RecordForm) and _has_times(e.record)]
+    members += secretive + timed  # Their references lead to their schemas.
     wires = WireTypes(
         lambda form: Annotated[Any, msgspec.Meta(extra_json_schema=of_parts[form])],
         has_defaults=True,
@@ -98,6 +110,8 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
     for form in secretive:
         name = of_members[form].get("$ref", "").removeprefix(COMPONENTS)
         _remove_hidden_defaults(components.get(name, {}), form.record)
+    for part, schema in zip((*forms, *members), found, strict=True):
+        _format_times(part, components.get(schema.get("$ref", "").removeprefix(COMPONENTS), schema))
     for each in list(schemas_within([*found, *components.values()])):
         for key in each.keys() & _VALUE_KEYS:
             if not _is_json(each[key]):
@@ -107,6 +121,32 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
             parts = [of_members[part] for part in choice.parts]
             each |= {"anyOf": parts} if isinstance(choice, ChoiceForm) else parts[0]
     return msgspec.to_builtins(found[: len(forms)]), msgspec.to_builtins(components)
+
+
+def _has_times(record: Record) -> bool:
+    hints = hints_in(*(each.hint for each in record.fields.values()), in_records=False)
+    return any(each is datetime or each is time for each in hints)
+
+
+def _format_times(form: Form, schema: JsonSchema) -> None:
+    """Add the formats that msgspec gives only to times with `tz=True`. It follows no reference."""
+    inner: list[Any] = []  # the schemas of its last parts, since a tag may come first
+    if isinstance(form, UnionForm | ConvertedForm):
+        for pair in product(form.parts, schema.get("anyOf", [schema])):
+            _format_times(*pair)
+    elif isinstance(form, MapForm):
+        inner = [schema.get("additionalProperties")]
+    elif isinstance(form, RecordForm) and not form.record.is_array:
+        inner = [schema.get("properties", {}).get(each.key) for each in form.fields]
+    elif isinstance(form, ArrayForm | RecordForm):
+        inner = schema.get("prefixItems") or [schema.get("items")]
+    elif type(form) is Form and schema.get("type") == "string":
+        for kind in form.classes & TIMES:
+            if all(each.tz is not False for each in form.constraints):
+                schema.setdefault("format", "time" if kind is time else "date-time")
+    for part, found in zip(form.parts[::-1], inner[::-1], strict=False):
+        if found:
+            _format_times(part, found)
 
 
 def _may_hide(value: Value) -> bool:
