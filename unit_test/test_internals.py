@@ -25,6 +25,7 @@ from libevrpc import gil, testing
 from libevrpc.call.exceptions.classes import passes_args
 from libevrpc.call.interception import Chain
 from libevrpc.encoding.typed.models.schemas import RELEASE, Schema, WrongTypeError
+from libevrpc.encoding.typed.pattern_texts import text_matching
 from libevrpc.grpc import private
 from libevrpc.grpc.serving.options import translate
 from libevrpc.server.connection.session import Session
@@ -63,6 +64,14 @@ def test_threads_of_a_pool():
         thread = pool.submit(threading.current_thread).result()
         assert (pool._threads, pool._max_workers) == ({thread}, 7)  # noqa: SLF001
         assert thread in concurrent.futures.thread._threads_queues  # noqa: SLF001
+
+
+def test_schemes_of_a_url():
+    assert pydantic.FtpUrl._constraints.allowed_schemes == ["ftp"]  # noqa: SLF001
+
+
+def test_parsed_pattern():
+    assert text_matching(r"^(x|yz)[B-D]{2}\d+?[^a]=.$", 9, 100, 0) == "xBB000b=a"
 
 
 def test_schemas_of_pydantic():

@@ -56,7 +56,7 @@ Every step reports a failure as an `UnfitError` (problems.py), to which each con
 part of the path. The codec turns that into the `RpcError` of the call.
 
 The remaining files are for special types (choices.py, arrays.py, own_types.py, untyped.py), and for
-describing a service to people and tools (definitions.py, json_schemas.py).
+describing a service to people and tools (definitions.py, examples.py, json_schemas.py).
 
 `libevrpc.call.interface` predicts what two versions of a type make of each other's values. If you
 change a form, or which fields a sender leaves out, its description must follow.

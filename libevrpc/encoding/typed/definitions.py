@@ -1,58 +1,28 @@
-"""Shows the types of a typed service to people: as definitions, and as example values."""
+"""Shows the types of a typed service to people, as definitions."""
 
 from __future__ import annotations
 
 import dataclasses
 import enum
 import inspect
-import math
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
-from types import NoneType
-from typing import Any, get_args
-from uuid import UUID
+from collections.abc import Iterator, Mapping, Set
+from functools import lru_cache
+from typing import Any
 
 from libevrpc.encoding.hints import (
-    UNIONS,
     Hint,
     hint_or,
-    is_alias,
-    marks_of,
-    one_layer_less,
-    origin_of,
     shown,
 )
-from libevrpc.encoding.typed.contents import put
 from libevrpc.encoding.typed.other_types import (
-    BYTES,
-    JSON_SCALARS,
-    Plain,
-    is_array,
     is_model,
     pydantic_fields,
 )
 from libevrpc.encoding.typed.own_types import conversion_of
 from libevrpc.encoding.typed.places import hints_in
-from libevrpc.encoding.typed.records import Field, Record, literals_of, record_of
+from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 
-_EXAMPLES: dict[type, Plain] = {
-    str: "",
-    int: 0,
-    float: 0.0,
-    bool: False,
-    datetime: "2000-01-01T00:00:00Z",
-    date: "2000-01-01",
-    time: "00:00:00",
-    timedelta: "PT0S",
-    Decimal: "0",
-    UUID: "00000000-0000-0000-0000-000000000000",
-    **dict.fromkeys(BYTES, ""),
-    **dict.fromkeys((NoneType, Any, object)),
-}
-_DEPTH_MAX = 3
-"""Deeper classes of an example have only required fields: each level multiplies its size."""
 _GENERATED_REPR = re.compile(r"^<attrs generated|:(__create_fn__|namedtuple)\.<locals>\.__repr__$")
 """Matches "file:qualified name" of the code that attrs, dataclasses and `namedtuple` generate."""
 
@@ -92,7 +62,8 @@ def own_doc(kind: type) -> str:
     return doc
 
 
-def hidden_fields(record: Record) -> set[str]:
+@lru_cache(maxsize=KEPT_MAX)
+def hidden_fields(record: Record) -> Set[str]:
     """Return the names of the fields whose defaults no description may show, as `repr` hides them.
 
     A `__repr__` of the program's own may hide any field. The annotation of a tag has its value.
@@ -155,71 +126,3 @@ def shown_default(value: object) -> str:
     if isinstance(value, str | int | float | bytes | None):
         return repr(value)
     return "..."
-
-
-def example_of(hint: Hint, depth: int = 0) -> Plain:
-    """Return a value of a type in JSON's form. It need not keep to constraints."""
-    if depth > 2 * _DEPTH_MAX:  # required fields may form a circle
-        return None
-    if (inner := one_layer_less(hint)) is not hint:
-        if (least := _least_number(marks_of(hint))) is not None:
-            return least
-        if is_alias(hint):  # it may contain itself
-            depth += 1
-        return example_of(inner, depth)
-    kind = origin_of(hint)
-    arguments = get_args(hint)
-    if kind in UNIONS:
-        if depth > _DEPTH_MAX and NoneType in arguments:
-            return None
-        return example_of(arguments[0], depth)
-    if not isinstance(kind, type):
-        return next(iter(literals_of(hint)), None)
-    if conversion := conversion_of(kind):
-        return example_of(conversion.sent_as, depth)
-    if record := record_of(hint):
-        return _object_example(record, depth)
-    if is_array(kind):
-        return {"dtype": "<f4", "shape": [0], "data": ""}
-    if kind is tuple and ... not in arguments:
-        return [example_of(each, depth) for each in arguments]
-    if issubclass(kind, enum.Enum):
-        return next((each.value for each in kind if type(each.value) in JSON_SCALARS), None)
-    if issubclass(kind, Mapping):
-        return {}
-    if issubclass(kind, Iterable) and arguments:
-        return [example_of(arguments[0], depth)] if depth <= _DEPTH_MAX else []
-    if issubclass(kind, Collection) and not issubclass(kind, (str, *BYTES)):
-        return []
-    return _EXAMPLES.get(kind, "")  # most types that only Pydantic knows are sent as text
-
-
-def is_example(default: object) -> bool:
-    """Return True for a default that an example shows, so that trying it changes no behaviour."""
-    return type(default) in (bool, int, str) or (type(default) is float and math.isfinite(default))
-
-
-def _least_number(marks: Iterable[object]) -> float | None:
-    """Return a number that keeps to the lower limit among these marks; None if there is none."""
-    for mark in marks:
-        for rule in getattr(mark, "metadata", [mark]):  # Pydantic's `Field` holds several
-            for name, step in (("gt", 1), ("ge", 0)):
-                if isinstance(limit := getattr(rule, name, None), int | float):
-                    return limit + step
-    return None
-
-
-def _object_example(record: Record, depth: int) -> Plain:
-    values = record.tag_map()
-    shows_all = depth <= _DEPTH_MAX and not record.is_pydantic
-    hidden = hidden_fields(record)
-    for each in record.fields.values():
-        if each.required or shows_all or literals_of(each.hint) or record.is_root_model:
-            is_shown = is_example(each.default) and each.name not in hidden
-            example = each.default if is_shown else example_of(each.hint, depth + 1)
-            put(values, each.read_path, example)
-    if record.is_root_model:
-        return values["root"]
-    if record.is_array:
-        return list(values.values())
-    return values

@@ -12,7 +12,8 @@ from typing import Any
 from libevrpc.call.contract import Arguments, Contract, MethodContract, stream_kind
 from libevrpc.call.interception import is_async, is_generator
 from libevrpc.encoding.hints import hint_or, is_batched, shown, signature_of
-from libevrpc.encoding.typed.definitions import definition, definitions_in, example_of, is_example
+from libevrpc.encoding.typed.definitions import definition, definitions_in
+from libevrpc.encoding.typed.examples import example_request
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.engine import ObjectShape
@@ -105,8 +106,7 @@ def _offer(name: str, contract: Contract, functions: Mapping[str, Function | Non
     for method in contract.methods.values():
         described = offer.add_method(method.name, method.shown_signature(), method.streams)
         defaults = {key: method.signature.parameters[key].default for key in method.hints}
-        example = example_of(method.arguments.hint)
-        example |= {key: each for key, each in defaults.items() if is_example(each)}
+        example = example_request(method.hints, defaults)
         described.doc, described.example = method.doc, json.dumps(example)
         used = dict.fromkeys((*definitions_in(*method.written.values()), *errors))
         described.types.extend(indexes.setdefault(each, len(indexes)) for each in used)

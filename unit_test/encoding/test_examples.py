@@ -1,0 +1,251 @@
+"""The example request of a method has what is declared, and the method accepts it."""
+
+import enum
+import ipaddress
+import json
+import math
+import re
+from collections import deque
+from dataclasses import dataclass, field
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Generic, Literal, TypeVar
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+from msgspec import Meta
+from pydantic import BaseModel, ConfigDict, Field, SecretStr, create_model
+from typing_extensions import TypeAliasType, TypedDict
+
+import libevrpc
+from libevrpc.call.contract import contract_of
+from libevrpc.encoding.typed.codec import JSON
+from libevrpc.encoding.typed.declared import limits_of
+from libevrpc.encoding.typed.examples import example_request
+from libevrpc.server.services.typed_services import offer_of_class
+
+Text = TypeVar("Text", bound=str)
+
+
+def offered(hint, *default):
+    """Return the example of a parameter, once its method has accepted that."""
+
+    def take(self, value): ...
+
+    take.__annotations__, take.__defaults__ = {"value": hint, "return": None}, default
+    kind = libevrpc.service(type("Shop", (), {"take": take}))
+    contract = contract_of(kind)
+    [method] = offer_of_class(kind, contract).description.methods
+    contract.methods["take"].arguments.decode(method.example.encode(), JSON)
+    return json.loads(method.example, parse_constant=pytest.fail)["value"]
+
+
+def in_model(hint, default=...):
+    return create_model("Holder", one=(hint, default))
+
+
+class Size(enum.Enum):
+    SMALL = "s"
+    LARGE = "l"
+
+
+class Level(int, enum.Enum):
+    HIGH = 7
+
+
+@dataclass(frozen=True)
+class Point:
+    x: int = 0
+
+
+LIMITS = [
+    (int, {"gt": 0}),
+    (int, {"lt": 0}),
+    (int, {"ge": 11, "multiple_of": 5}),
+    (int, {"gt": -20, "lt": -10, "multiple_of": 7}),
+    (float, {"gt": 0, "lt": 1}),
+    (float, {"gt": 0.1, "le": 0.2}),
+    (float, {"gt": 0, "multiple_of": 0.25}),
+    (str, {"min_length": 3, "max_length": 3}),
+    (bytes, {"min_length": 32, "max_length": 32}),
+    (list[int], {"max_length": 0}),
+    (list[float], {"min_length": 1536}),
+    (tuple[str, ...], {"min_length": 2}),
+    (set[str], {"min_length": 12}),
+    (set[bool], {"min_length": 2}),
+    (set[Size], {"min_length": 2}),
+    (set[UUID], {"min_length": 2}),
+    (frozenset[Point], {"min_length": 3}),
+    (dict[str, Point], {"min_length": 2}),
+    (dict[int, str], {"min_length": 2}),
+    (str, {"pattern": r"^[A-Z]{3}-\d+$"}),
+    (str, {"pattern": r"^[a-z]+(-[a-z0-9]+)*$", "min_length": 5}),
+    (str, {"pattern": r"^(\d+)?$", "min_length": 3}),
+    (str, {"pattern": r"^(?:GET|PUT) /[^\s/]+\.\w{2,}$"}),
+    (str, {"pattern": r"^[\u4e00-\u9fff]{2}$"}),
+    (str, {"pattern": "^ab", "min_length": 4}),
+]
+
+
+@pytest.mark.parametrize(("kind", "limits"), LIMITS, ids=str)
+def test_it_meets_the_limits_of_each_library(kind, limits):
+    offered(Annotated[kind, Meta(**limits)])
+    offered(Annotated[kind, Field(**limits)])
+    offered(in_model(kind | None, Field(**limits)))
+
+
+class Sum(BaseModel):
+    kind: Literal["sum"]
+    left: "Sum | Product | Number" = Field(discriminator="kind")
+    right: "Sum | Product | Number"
+
+
+class Product(BaseModel):
+    kind: Literal["product"]
+    factors: "list[Sum | Product | Number]" = Field(min_length=2)
+
+
+class Number(BaseModel):
+    kind: Literal["number"]
+    folded_from: Sum | None = None
+
+
+class Page(BaseModel, Generic[Text]):
+    cursor: Text
+
+
+@dataclass
+class Renamed:
+    first: Annotated[int, Field(alias="First", gt=2)]
+    second: int = Field(gt=4)
+
+
+def nested(depth):
+    return in_model(nested(depth - 1)) if depth else int
+
+
+OTHERS = [
+    *(pydantic.AnyUrl, pydantic.HttpUrl, pydantic.FileUrl, pydantic.PostgresDsn, pydantic.RedisDsn),
+    Annotated[pydantic.AnyUrl, pydantic.UrlConstraints(allowed_schemes=["s3"])],
+    *(pydantic.UUID1, pydantic.UUID4, pydantic.ByteSize, pydantic.NegativeFloat),
+    *(
+        ipaddress.IPv4Interface,
+        ipaddress.IPv4Network,
+        ipaddress.IPv6Address,
+        pydantic.IPvAnyAddress,
+    ),
+    *(pydantic.AwareDatetime, pydantic.NaiveDatetime, pydantic.PastDatetime),
+    *(pydantic.FutureDatetime, pydantic.PastDate, pydantic.FutureDate),
+    Annotated[datetime, Meta(tz=False)],
+    Annotated[time, Meta(tz=True)],
+    Annotated[int, Field(ge=Level.HIGH)],
+    Annotated[float, Field(gt=3, lt=math.inf)],
+    Annotated[Decimal, Field(gt=Decimal("0.5"), lt=1, decimal_places=2)],
+    Annotated[SecretStr, Field(min_length=8)],
+    Annotated[deque[int], Field(min_length=2)],
+    Annotated[str, Field(pattern=re.compile(r"^\d$"))],
+    Annotated[str, Field(pattern=r"^\p{L}+$")],
+    Annotated[str, Meta(pattern=r"^(?=.*[A-Z])(?=.*\d).{8,}$")],
+    pydantic.conset(pydantic.conint(lt=0), min_length=3),
+    pydantic.conset(pydantic.constr(pattern="^[A-Z]{2}$"), min_length=3),
+    *(Sum, Product, Page, Renamed, nested(9)),
+]
+
+
+@pytest.mark.parametrize("hint", OTHERS, ids=str)
+def test_it_suits_formats_recursions_and_aliases(hint):
+    assert len(json.dumps(offered(hint))) < 2000
+
+
+@pytest.mark.parametrize(
+    ("hint", "expected"),
+    [
+        (tuple[int, float, str, bool, bytes, Path], [0, 0.0, "", False, "", ""]),
+        (tuple[date, time, timedelta, Decimal], ["2000-01-01", "00:00:00", "PT0S", "0"]),
+        (tuple[Literal["b", "a"], Size, list[int], dict[str, int], list], ["b", "s", [0], {}, []]),
+        (Annotated[int, Meta(ge=-5, le=5)], 0),
+        (in_model(int, 3), {}),
+    ],
+    ids=str,
+)
+def test_it_is_plain_where_nothing_else_is_needed(hint, expected):
+    assert json.dumps(offered(hint)) == json.dumps(expected)
+
+
+class Address(BaseModel):
+    model_config = ConfigDict(json_schema_extra={"examples": [{"town": "Ulm"}]})
+    town: str
+
+
+class Slip(TypedDict):
+    day: Annotated[date, Field(examples=[date(2031, 2, 3)])]
+
+
+class Box(msgspec.Struct, rename="camel"):
+    seal_code: Annotated[bytes, Meta(examples=[b"\xff"])]
+    size: Annotated[Size, Meta(extra_json_schema={"examples": ["l"]})] = Size.SMALL
+
+
+class Order(BaseModel):
+    count: int = Field(1, examples=[math.nan, 12], alias="n")
+    note: Annotated[str, Field(examples=["fragile"])] | None = None
+    price: Decimal = Field(json_schema_extra={"examples": ["9.50"]})
+    code: str = Field(json_schema_extra={"example": "X1"})
+    to: list[Address]
+    other: Point = Field(examples=[Point(5)])
+    silent: int = 4
+
+
+def test_it_has_the_declared_examples():
+    assert offered(Order) == {
+        "n": 12,
+        "note": "fragile",
+        "price": "9.50",
+        "code": "X1",
+        "to": [{"town": "Ulm"}],
+        "other": {"x": 5},
+    }
+    assert offered(Slip) == {"day": "2031-02-03"}
+    assert offered(Box) == {"sealCode": "/w==", "size": "l"}
+    assert offered(Annotated[int, Field(examples=[8])], 3) == 8
+
+
+def test_a_default_that_would_be_refused_is_not_sent():
+    assert offered(Annotated[int, Meta(gt=0)], 5) == 5
+    assert offered(Annotated[int, Meta(gt=0)], -1) == 1
+    assert offered(Annotated[str, Meta(min_length=1)], "") == "a"
+
+
+@dataclass
+class Login:
+    key: str = field(default="sesame", repr=False)
+
+
+def test_an_example_shows_no_hidden_value():
+    assert offered(Annotated[Login, Field(examples=[Login()])]) == {"key": ""}
+    assert offered(in_model(SecretStr, Field(examples=[SecretStr("sesame")]))) == {"one": ""}
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [
+        Annotated[str, Meta(min_length=10**9)],
+        Annotated[set[int], Meta(min_length=10**9)],
+        Annotated[str, Meta(pattern="((a{999}){999}){999}")],
+        pydantic.conlist(
+            pydantic.conlist(pydantic.constr(min_length=99), min_length=999), min_length=999
+        ),
+    ],
+    ids=str,
+)
+def test_huge_limits_give_a_short_example(hint):
+    assert len(json.dumps(example_request({"value": hint}, {"value": None}))) < 10_000
+
+
+def test_an_alias_keeps_its_limits():
+    tree = TypeAliasType("Tree", Annotated[list[int], Field(max_length=2)])
+    assert list(limits_of(list[tree], {})) == ["items: length ≤ 2"]
+    assert offered(tree) == [0]
