@@ -6,8 +6,11 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import Annotated
 from urllib.request import ProxyHandler, build_opener
 
+import msgspec
+import pydantic
 import pytest
 
 import libevrpc
@@ -30,7 +33,7 @@ OWNER = "o" * 32
 
 @dataclass
 class Line:
-    item: str
+    item: Annotated[str, msgspec.Meta(description=HOSTILE, max_length=99)]
     count: int
 
 
@@ -154,6 +157,33 @@ def test_methods_without_an_entry_or_a_descriptor():
     assert (name, "lacks its descriptor" in method["refusal"]) == ("Echo", True)
 
 
+Tag = Annotated[str, pydantic.Field(pattern="^[a-z]+$")]
+
+
+class Parcel(pydantic.BaseModel):
+    grams: int = pydantic.Field(gt=0, le=500, description="The weight.", alias="g")
+    tags: dict[Tag, list[Tag]] = pydantic.Field(max_length=3)
+    note: Annotated[str, pydantic.Field(description="For the driver.")] | None = None
+    plain: int = 0
+
+
+def test_it_has_the_descriptions_and_limits_of_fields():
+    @libevrpc.service
+    class Post:
+        def send(self, one: Parcel, days: Annotated[int, msgspec.Meta(ge=1)] | str) -> Line: ...
+
+    with testing.serve(Post()) as served:
+        page = get(served.address, "/docs")[1]
+    types = described_in(page)["types"]
+    assert sorted(row for each in methods_in(page)["send"]["fields"] for row in types[each]) == [
+        ["Line.item", "length ≤ 99", HOSTILE],
+        ["Parcel.g", "> 0\n≤ 500", "The weight."],
+        ["Parcel.note", "", "For the driver."],
+        ["Parcel.tags", "length ≤ 3\nkeys: matches ^[a-z]+$\nitems: items: matches ^[a-z]+$", ""],
+        ["days", "≥ 1", ""],
+    ]
+
+
 def test_it_is_one_of_the_monitor_pages():
     with testing.serve(Shop(), monitor_pages=False) as served:
         status, text = get(served.address, "/docs")
@@ -217,6 +247,7 @@ def fill(browser, field, text):
 def check_calls(browser):
     place = Row(browser, "place")
     assert HOSTILE in place.texts(".doc")[0]
+    assert place.texts(".fields td") == ["Line.item", "length ≤ 99", HOSTILE]
     place.call()
     place.ends_with("UNAUTHENTICATED")  # The password of the page opens no calls.
     fill(browser, browser.find_element("id", "token"), CLERK)

@@ -267,11 +267,22 @@ function swap(from, to) {
   from.disabled = true;
 }
 
+function fieldTable(rows) {
+  return make("div", {className: "table fields", tabIndex: 0}, make("table", {},
+    make("tr", {}, ...["Field", "Limits", "Description"].map(each => make("th", {}, each))),
+    ...rows.map(([name, limits, description]) => make("tr", {},
+      make("td", {}, make("code", {}, name)),
+      make("td", {}, make("code", {}, limits)),
+      make("td", {className: "doc"}, ...prose(description))))));
+}
+
 function methodBody(method) {
+  const fields = method.fields.flatMap(index => described.types[index]);
   const types = method.types.map(index => described.types[index]).join("\n\n");
   return make("div", {className: "body"},
     method.doc && make("div", {className: "doc"}, ...prose(method.doc)),
     method.refusal ? make("p", {className: "refusal"}, method.refusal) : callForm(method),
+    fields.length && make("details", {open: true}, make("summary", {}, "Fields"), fieldTable(fields)),
     types && make("details", {open: true}, make("summary", {}, "Types"), block(types)));
 }
 

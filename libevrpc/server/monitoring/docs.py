@@ -7,12 +7,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from google.protobuf.descriptor import ServiceDescriptor
 
+from libevrpc.call.contract import MethodContract
+from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.proto_schema import ProtoSchema, files_of
+from libevrpc.encoding.typed.declared import Facts, facts_around, facts_of, limits_of
+from libevrpc.encoding.typed.places import records_in
+from libevrpc.encoding.typed.records import KEPT_MAX, Record
 from libevrpc.protocols.http.frame import Frame
 from libevrpc.protocols.http.messages import HttpReply
 from libevrpc.protocols.http.report import STYLE
@@ -22,6 +28,8 @@ from libevrpc.server.services.offers import ObjectOffer, Offer
 
 Entries = Mapping[tuple[str, str], MethodEntry]
 """The methods that are served, by the names of service and method."""
+_Rows = tuple[tuple[str, str, str], ...]
+"""The name, the limits and the description of some parameters or fields."""
 
 _HERE = Path(__file__)
 _FRAME = Frame((STYLE, _HERE.with_suffix(".css")), _HERE.with_suffix(".js"))
@@ -38,6 +46,7 @@ class _Method(NamedTuple):
     example: Any
     types: list[str]
     refusal: str = ""
+    fields: Sequence[_Rows] = ()
 
 
 def docs_page(
@@ -46,7 +55,7 @@ def docs_page(
     """Return the page of a server's services."""
     offers = list(offers)
     schema = ProtoSchema(files_of(e.file for e in offers if not isinstance(e, ObjectOffer)))
-    types: dict[str, int] = {}  # Methods refer to definitions by index, since they share many.
+    types: dict[str | _Rows, int] = {}  # Methods refer to these by index, since they share many.
     services = []
     for offer in offers:
         if isinstance(offer, ObjectOffer):
@@ -76,10 +85,31 @@ def _object_methods(offer: ObjectOffer, entries: Entries) -> Iterator[_Method]:
             yield _Method(entry, each.signature, "", None, [], _TAKES_BYTES)
         elif offer.contract:
             types = [offer.description.types[index].definition for index in each.types]
-            yield _Method(entry, each.signature, each.doc, json.loads(each.example), types)
+            example, fields = json.loads(each.example), _fields(offer.contract.methods[each.name])
+            yield _Method(entry, each.signature, each.doc, example, types, fields=fields)
         else:
             example = dict.fromkeys(name for name in entry.shape.names if name != "*")
             yield _Method(entry, each.signature, "", example, [])
+
+
+def _fields(method: MethodContract) -> list[_Rows]:
+    """Return the rows of a method's parameters, and those of each class that it uses."""
+    parameters = _rows((name, hint, facts_around(hint)) for name, hint in method.hints.items())
+    return [parameters, *map(_rows_of_class, records_in(*method.written.values()))]
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def _rows_of_class(record: Record) -> _Rows:
+    name, fields = record.kind.__name__, record.fields.values()
+    return _rows((f"{name}.{each.key}", each.hint, facts_of(record, each)) for each in fields)
+
+
+def _rows(values: Iterable[tuple[str, Hint, Facts]]) -> _Rows:
+    rows = (
+        (name, "\n".join(dict.fromkeys(limits_of(hint, facts))), str(facts.get("description", "")))
+        for name, hint, facts in values
+    )
+    return tuple(each for each in rows if any(each[1:]))
 
 
 def _protobuf_methods(
@@ -93,8 +123,8 @@ def _protobuf_methods(
         yield _Method(entry, signature, entry.doc, schema.example(each.input_type.full_name), types)
 
 
-def _shown(method: _Method, types: dict[str, int]) -> dict[str, Any]:
-    """Return a method as docs.js reads it, and add its definitions to `types`."""
+def _shown(method: _Method, types: dict[str | _Rows, int]) -> dict[str, Any]:
+    """Return a method as docs.js reads it, and add its definitions and fields to `types`."""
     entry = method.entry
     return {
         "name": entry.method,
@@ -103,6 +133,7 @@ def _shown(method: _Method, types: dict[str, int]) -> dict[str, Any]:
         # JavaScript would round long integers, so the example travels as text.
         "example": json.dumps(method.example, indent=2, ensure_ascii=False),
         "types": [types.setdefault(each, len(types)) for each in method.types],
+        "fields": [types.setdefault(each, len(types)) for each in method.fields if each],
         "streams": any(entry.streams),
         "restricted": entry.callers is not None,
         "refusal": _TAKES_STREAM if entry.streams.requests else method.refusal,
