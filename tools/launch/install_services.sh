@@ -15,6 +15,8 @@ packages=(
   libzookeeper-mt-dev   # its registry
   golang-go             # TinyRPC's peer in Go: unit_test/interop/go (70 MB to load, 450 MB on disk)
   mariadb-server-core   # the database of Lars: unit_test/lars, tools/bench/lars.py
+  postgresql            # the database of the recipes: unit_test/docs/test_recipes.py
+  postgresql-common     # named so that its units are disabled
   musl-tools            # builds the data plane against musl: tools/checks/test_plane.sh
   python3-venv          # Debian's own Python, with its older OpenSSL: tools/checks/find_pythons.py
   python3-dev
