@@ -83,6 +83,7 @@ nav:
           - howto/logging.md
           - howto/testing.md
           - howto/models.md
+          - howto/recipes.md
       - Write a client:
           - howto/calls.md
           - howto/errors.md

@@ -46,6 +46,7 @@ FOREIGN_FLAGS = {
     *("--storage", "--web"),  # prometheus
     *("--fail", "--cacert", "--cert", "--key", "--resolve", "--noproxy"),  # curl
     *("--set", "--reuse-values", "--for"),  # helm, kubectl
+    *("--autogenerate", "--rev-id", "--host", "--port", "--no-access-log"),  # alembic, uvicorn
 }
 FOREIGN_VARIABLES = {"SERVICE_HOST"}
 """Set by Kubernetes beside a service that is called libevrpc-server."""

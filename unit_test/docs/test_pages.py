@@ -76,7 +76,8 @@ def test_no_program_of_a_page_escapes_these_tests():
                 name = block.file_name.removesuffix(".py")
                 started = re.search(rf"\b{name}(?:\.py|:\w)", code_of(text, "console"))
                 imported = re.search(rf"^(?:from|import) {name}\b", code_of(text, "python"), re.M)
-                assert started or imported, f"{page} never runs {block.file_name}"
+                migrated = name.startswith("migrations/") and "$ alembic upgrade" in text
+                assert started or imported or migrated, f"{page} never runs {block.file_name}"
 
 
 @pytest.mark.slow
