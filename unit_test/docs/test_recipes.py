@@ -7,7 +7,6 @@ import asyncio
 import contextlib
 import importlib
 import itertools
-import json
 import logging
 import os
 import subprocess
@@ -428,15 +427,9 @@ def test_the_gateway_answers_503_without_a_server(gateway):
 
 def test_the_gateway_passes_invalid_fields_on(load, rpc_serve, gateway):
     problem = "Input should be greater than 0"
-
-    class Refusing:
-        def place(self, item, count):
-            fields = json.dumps([{"field": "count", "problem": problem}])
-            raise RpcError(StatusCode.INVALID_ARGUMENT, problem, details={"invalid-fields": fields})
-
-    post = gateway(rpc_serve((Refusing(), load("orders").Orders), edition="0.4").address)
+    post = gateway(rpc_serve(load("orders").Orders(), edition="0.4").address)
     detail = [{"loc": ["body", "count"], "msg": problem, "type": "value_error"}]
-    assert post("bolt", 1) == (422, {"detail": detail})
+    assert post("bolt", 0) == (422, {"detail": detail})
 
 
 # -- the outbox -------------------------------------------------------------------------------

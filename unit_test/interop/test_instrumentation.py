@@ -54,7 +54,7 @@ class Clock:
         yield from range(3)
 
 
-@pytest.mark.parametrize("wire", ["prpc", "grpc", "geerpc"])
+@pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
 def test_each_end_of_a_call_gets_one_span(kinds, wire, caplog):
     with (
         testing.serve(Clock(), wires="all") as served,
