@@ -14,12 +14,14 @@ from msgspec import UNSET
 from libevrpc.call.interface.defaults import are_equal
 from libevrpc.call.interface.findings import Finding, Problem, Verdict
 from libevrpc.call.interface.format import FACTORY, UNSTATED, Class, Field, Position, Service, Type
-from libevrpc.call.interface.limits import keeps_to
+from libevrpc.call.interface.limits import effective, keeps_to
+from libevrpc.call.interface.unions import partner_of
 from libevrpc.call.interface.versions import (
     are_same,
     class_of,
     json_type_of,
     members_of,
+    plain_class,
     read_fields,
     sent_fields,
     shown,
@@ -110,14 +112,13 @@ class Flow:
             alike = self._options_for(member, self._sender, sent)
             if len(options) > 1:
                 options = self._with_tags_of(member, options, is_in_union=len(alike) > 1)
+            elif options and _is_other_member(member, options[0], alike):  # noqa: SIM102
+                if self._with_tags_of(member, options, is_in_union=True):  # No tag refuses it.
+                    self._report(Problem.AMBIGUOUS, where, read=shown(read))
             if len(options) == 1:
                 self._compare_members(member, options[0], where)
             elif options:
-                # A result names the class of such a member (encoding/typed/models/members.py).
-                is_unknown = self._position == "results" and all(
-                    each.name != member.name for each in options
-                )
-                if is_unknown or not self._are_same(alike, options):
+                if not self._follow_untagged(member, alike, options, where):
                     self._report(Problem.AMBIGUOUS, where, read=shown(read))
             else:
                 json_type = json_type_of(self._sender, member)
@@ -125,6 +126,35 @@ class Flow:
                 may_fit = not json_type or kinds.intersection(_MAY_CONVERT.get(json_type, ()))
                 problem = Problem.MAY_NOT_FIT if may_fit else Problem.OTHER_TYPE
                 self._report(problem, where, shown(member), shown(read))
+
+    def _follow_untagged(
+        self, member: Type, alike: list[Type], options: list[Type], where: Where
+    ) -> bool:
+        """Compare a member with the option that gets it; return False if that is not known."""
+        names = {each.name for each in options}
+        # A result names the class of such a member (encoding/typed/models/members.py).
+        if self._position == "results" and member.name not in names:
+            return False
+        if self._are_same(alike, options):
+            return True
+        # The form of an opaque member may depend on the others.
+        if not json_type_of(self._sender, member):
+            return False
+        ends = (self._sender, alike), (self._receiver, options)
+        partner = partner_of(member, *ends, self._position)
+        if partner is None or self._lacks_tag(member, partner, options, len(alike) > 1):
+            return False
+        self._compare_members(member, partner, where)
+        is_renamed = member.name not in names and not _is_other_member(member, partner, alike)
+        return partner.name == member.name or is_renamed
+
+    def _lacks_tag(self, member: Type, partner: Type, options: list[Type], in_union: bool) -> bool:
+        """Return True if a union may need a tag that is not sent. No description shows its need."""
+        own = self._sent_tags(member, in_union)
+        tags = self._read_tags(partner)
+        others = [self._read_tags(each) for each in options if each is not partner]
+        unsent = (key for key in tags if tags[key] and key not in own)
+        return any(e.get(key) and not e[key] & tags[key] for key in unsent for e in others)
 
     def _options_for(self, member: Type, service: Service, whole: Type) -> list[Type]:
         """Return the members of a type that may take the values of a sent one, by JSON's types."""
@@ -139,17 +169,21 @@ class Flow:
             wanted = "float"
         return [each for json_type, each in known if json_type in (wanted, "")]
 
-    def _with_tags_of(self, member: Type, options: list[Type], *, is_in_union: bool) -> list[Type]:
-        """Keep those of several classes that allow the tags of a sent one, if tags decide."""
+    def _sent_tags(self, member: Type, is_in_union: bool) -> dict[str, set[str]]:
         own = {}
-        for key, field in sent_fields(self._class(self._sender, member), self._position).items():
+        for key, field in sent_fields(plain_class(self._sender, member), self._position).items():
             # A model sends a tag that was not set only if its own union needs that tag.
             if self._position not in field.left_out_of or (is_in_union and _is_added_tag(field)):
                 own[key] = _texts_of(self._sender, field)
-        tags = []
-        for option in options:
-            fields = read_fields(self._class(self._receiver, option), self._position)
-            tags.append({keys[0]: _texts_of(self._receiver, field) for field, keys in fields})
+        return own
+
+    def _read_tags(self, option: Type) -> dict[str, set[str]]:
+        fields = read_fields(plain_class(self._receiver, option), self._position)
+        return {keys[0]: _texts_of(self._receiver, field) for field, keys in fields}
+
+    def _with_tags_of(self, member: Type, options: list[Type], *, is_in_union: bool) -> list[Type]:
+        """Keep those of several classes that allow the tags of a sent one, if tags decide."""
+        own, tags = self._sent_tags(member, is_in_union), list(map(self._read_tags, options))
         deciding = []
         for key in tags[0]:
             values = [each.get(key, set()) for each in tags]
@@ -159,11 +193,6 @@ class Flow:
             return options
         pairs = zip(options, tags, strict=True)
         return [option for option, each in pairs if all(own[key] & each[key] for key in deciding)]
-
-    @staticmethod
-    def _class(service: Service, found: Type) -> Class:
-        """Return the class of a type if its fields show what is sent; else one without fields."""
-        return (json_type_of(service, found) and class_of(service, found)) or Class()
 
     # -- types that are no unions -------------------------------------------------------
 
@@ -229,8 +258,9 @@ class Flow:
                 return Problem.MAY_NOT_FIT
 
     def _compare_rules(self, sent: Type | Class, read: Type | Class, where: Where) -> None:
-        if not keeps_to(sent.limits, read.limits):
-            self._report(Problem.OTHER_LIMITS, where, _limits(sent.limits), _limits(read.limits))
+        limits = effective(sent.limits), effective(read.limits)
+        if not keeps_to(*limits):
+            self._report(Problem.OTHER_LIMITS, where, *map(_limits, limits))
         if sent.code != read.code:
             texts = (", ".join(each.code) or "no code" for each in (sent, read))
             self._report(Problem.OTHER_CODE, where, *texts)
@@ -354,7 +384,7 @@ class Flow:
         for field in new:
             self.unshared[_within(where, field).field] = where.method
         if lost and defaulted:
-            texts = (" and ".join(each.name for each in fields) for fields in (lost, defaulted))
+            texts = (" and ".join(map(_named, fields)) for fields in (lost, defaulted))
             self._report(Problem.RENAMED, _within(where, old[0]), *texts)
         elif self._position == "requests":
             for field in lost:
@@ -377,6 +407,17 @@ def _within(where: Where, field: Field, key: str = "") -> Where:
     """Return the place of a field; an item of a tuple has only its index as `key`."""
     step = f".{field.name}" if field.name else f"[{key}]"
     return Where(where.method, (where.field + step).removeprefix("."))
+
+
+def _is_other_member(member: Type, read: Type, alike: list[Type]) -> bool:
+    """Return True if a class arrives as one that the sender's union has beside it."""
+    return read.kind == "class" and any(each.name == read.name != member.name for each in alike)
+
+
+def _named(field: Field) -> str:
+    """Return the name of a field, with the keys that stand for it in messages."""
+    keys = dict.fromkeys((field.alias or field.name, *field.reads))
+    return field.name if [*keys] == [field.name] else f"{field.name} (key {' or '.join(keys)})"
 
 
 def _is_tag(field: Field) -> bool:

@@ -16,6 +16,18 @@ _BOUNDS = {
 _EXCLUSIVE = ("gt", "lt")
 _ONLY_REFUSE = frozenset({*_BOUNDS, "multiple_of", "pattern", "tz", "strict", "dimensions"})
 """A receiver may drop these. Any other limit may also change a value or its form."""
+_WITHOUT_EFFECT = (
+    *("json_schema_serialization_defaults_required", "json_schema_mode_override"),
+    *("model_title_generator", "field_title_generator", "loc_by_alias", "validation_error_cause"),
+    *("cache_strings", "ignored_types"),
+)
+"""These options change no message (Pydantic's `ConfigDict`). Descriptions keep them, so that
+servers of all releases describe a service alike."""
+
+
+def effective(limits: dict[str, Any]) -> dict[str, Any]:
+    """Return the limits that can affect a message."""
+    return {name: each for name, each in limits.items() if name not in _WITHOUT_EFFECT}
 
 
 def keeps_to(sent: dict[str, Any], read: dict[str, Any]) -> bool:

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from libevrpc.call.interface.format import UNREADABLE, Class, Field, Position, Service, Type
+from libevrpc.call.interface.limits import effective
 
 _ANYTHING = Type("any")
 _JSON_TYPES = {
@@ -50,6 +51,11 @@ def json_type_of(service: Service, found: Type) -> str:
     if values := values_of(service, found):
         return _JSON_TYPES.get(type(next(iter(values.values()))).__name__, "")
     return _JSON_TYPES.get(found.kind, "")
+
+
+def plain_class(service: Service, found: Type) -> Class:
+    """Return the class of a type if its fields show what is sent; else one without fields."""
+    return (json_type_of(service, found) and class_of(service, found)) or Class()
 
 
 def sent_fields(record: Class, position: Position) -> dict[str, Field]:
@@ -95,12 +101,19 @@ def shown(found: Type) -> str:
     return f"{name}[{', '.join(inner)}]" if inner else name
 
 
-def are_same(first: Service, second: Service, pairs: list[tuple[Type, Type]]) -> bool:
-    """Return True if each pair of types differs at most in the names of classes and enums."""
+def are_same(
+    first: Service, second: Service, pairs: list[tuple[Type, Type]], by_keys: bool = False
+) -> bool:
+    """Return True if each pair of types differs at most in the names of classes and enums.
+
+    With `by_keys`, the names of fields may differ too, as long as their keys do not.
+    """
     left = list(pairs)
     seen = set()
     for one, other in left:  # It grows.
-        if one.kind == UNREADABLE or _outline(first, one) != _outline(second, other):
+        if one.kind == UNREADABLE or _outline(first, one, by_keys) != _outline(
+            second, other, by_keys
+        ):
             return False
         left += zip(one.parts, other.parts, strict=True)
         if one.kind == "class" and (one.name, other.name) not in seen:
@@ -115,12 +128,16 @@ def without_type(field: Field) -> Field:
     return replace(field, type=_ANYTHING)
 
 
-def _outline(service: Service, found: Type) -> bytes:
+def _outline(service: Service, found: Type, by_keys: bool) -> bytes:
     """Return all that a type says apart from the types within it. As JSON, 1 differs from True."""
     named: object = found.name
     if found.kind == "enum":
         named = service.enums[found.name]
     elif found.kind == "class":
         record = service.classes[found.name]
-        named = replace(record, fields=tuple(map(without_type, record.fields)))
-    return msgspec.json.encode([replace(found, name="", parts=()), named, len(found.parts)])
+        fields = tuple(map(without_type, record.fields))
+        if by_keys:
+            fields = tuple(replace(each, name=each.alias or each.name, alias="") for each in fields)
+        named = replace(record, fields=fields, limits=effective(record.limits))
+    bare = replace(found, name="", parts=(), limits=effective(found.limits))
+    return msgspec.json.encode([bare, named, len(found.parts)])

@@ -52,6 +52,8 @@ _STRUCTS = {
 }
 _MODELS = {"model": "ignore", "closed model": "forbid", "open model": "allow"}
 STYLES = [*_STRUCTS, *_MODELS, "model", "dataclass", "dataclass", "attrs", "dict", "named tuple"]
+_MEMBERS = ("Ua", "Ub", "Uc", "Ud")
+"""The names of the members of unions without tags. None of them may arrive as another."""
 _ABSENT = object()
 
 
@@ -95,8 +97,42 @@ def draw(random: Random, depth: int = 2) -> Shape:
     if roll < 0.7:
         style = random.choice(STYLES)
         return Shape("union", tuple(_tagged(random, style, tag, depth) for tag in "ab"))
+    if roll < 0.76:
+        return draw_untagged(random)
     slots = tuple(_slot(random, depth) for _ in range(random.randint(1, 3)))
     return Shape(random.choice(STYLES), slots=slots, name=f"C{random.randrange(99)}")
+
+
+def draw_untagged(random: Random) -> Shape:
+    """Return a union of classes that share some fields, alone or in a model."""
+    names = random.sample(_MEMBERS, random.randint(2, 3))
+    union = Shape("union", tuple(_untagged(random, name) for name in names))
+    return random.choice([union, Shape("model", slots=(Slot(9, "f9", union),), name="Around")])
+
+
+def _untagged(random: Random, name: str) -> Shape:
+    slots = tuple(_shared_slot(random, e) for e in random.sample(range(1, 5), random.randint(1, 3)))
+    style = random.choice([*_MODELS, "model", "model", "model", "dataclass"])
+    return Shape(style, slots=slots, name=name)
+
+
+def _shared_slot(random: Random, identity: int) -> Slot:
+    kind = random.choice([int, int, str, float, Literal["a"], Literal["b"], Literal["a", "b"]])
+    return Slot(identity, f"f{identity}", Shape(kind), random.choice([None, 1]))
+
+
+def _changed_untagged(random: Random, shape: Shape) -> Shape:
+    """Change the members of a union, or give one of them a field that another may have."""
+    parts = shape.parts
+    name = next(each for each in _MEMBERS if each not in [part.name for part in parts])
+    added = _untagged(random, name)
+    index = random.randrange(len(parts))
+    slots = parts[index].slots
+    slot = _shared_slot(random, random.randrange(1, 5))
+    others = tuple(each for each in slots if each.identity != slot.identity)
+    with_slot = _with(parts, index, replace(parts[index], slots=(*others, slot)))
+    choices = [(added, *parts), (*parts, added), parts[::-1], parts[1:], *[with_slot] * 4]
+    return replace(shape, parts=random.choice(choices))
 
 
 def _tagged(random: Random, style: str, tag: str, depth: int) -> Shape:
@@ -114,6 +150,10 @@ def _slot(random: Random, depth: int) -> Slot:
 def changed(random: Random, shape: Shape) -> Shape:
     """Return a type with one change, at any depth."""
     inner = [each for each in shape.slots if each.shape]
+    if shape.kind == "union" and shape.parts[0].name in _MEMBERS and random.random() < 0.5:
+        return _changed_untagged(random, shape)
+    if shape.name == "Around":
+        return replace(shape, slots=(replace(inner[0], shape=changed(random, inner[0].shape)),))
     if shape.parts and random.random() < 0.7:
         index = random.randrange(len(shape.parts))
         return replace(shape, parts=_with(shape.parts, index, changed(random, shape.parts[index])))
@@ -291,6 +331,8 @@ def _members_for(value: Any, shape: Shape) -> list[Shape]:
 
 
 def _fields_have_arrived(sent: Any, own: Shape, read: Any, other: Shape, needs: str) -> bool:
+    if own.name != other.name and own.name in _MEMBERS and other.name in _MEMBERS:
+        return False
     mine, theirs = ({slot.identity: slot for slot in each.slots} for each in (own, other))
     if mine.keys().isdisjoint(theirs) and {own.kind, other.kind} <= {"array", "named tuple"}:
         return True  # Unrelated classes are sent alike, so the drawing does not say what is meant.

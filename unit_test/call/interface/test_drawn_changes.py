@@ -16,7 +16,15 @@ from libevrpc.call.interface.changes import compare
 from libevrpc.call.interface.describing import describe_contract
 from libevrpc.call.interface.findings import Verdict
 from libevrpc.encoding.typed.codec import JSON, MSGPACK
-from unit_test.call.interface.drawn import Shape, changed, draw, has_arrived, hint_of, value_of
+from unit_test.call.interface.drawn import (
+    Shape,
+    changed,
+    draw,
+    draw_untagged,
+    has_arrived,
+    hint_of,
+    value_of,
+)
 
 
 def contract_for(shape: Shape) -> Contract:
@@ -62,7 +70,7 @@ def lost_value(
 def outcomes_of(seed: int) -> list[str]:
     """Check one drawn change in requests and in results; return what the comparison has said."""
     random = Random(seed)
-    shapes = [draw(random)]
+    shapes = [draw(random) if seed % 3 else draw_untagged(random)]
     shapes.append(changed(random, shapes[0]))
     try:
         old, new = ((each, contract_for(each)) for each in shapes)
@@ -101,7 +109,7 @@ def outcomes_of(seed: int) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.untraced
 def test_a_change_that_passes_carries_all_values() -> None:
-    counts = Counter(each for seed in range(80) for each in outcomes_of(seed))
+    counts = Counter(each for seed in range(120) for each in outcomes_of(seed))
     assert min(counts["passed"], counts["refused"]) > 20
 
 

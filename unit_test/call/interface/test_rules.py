@@ -133,7 +133,7 @@ TYPES = [
     ("??", "<<str ~ Version>>", VERSION),
     ("S-", "Cat | Dog", PETS),
     ("SB", "Cat | Dog<< ~  | Hen>>", PETS),
-    ("??", "A | B", "class A(BaseModel): x: int\nclass B(BaseModel): y: int<< ~ ; z: int = 0>>"),
+    ("S-", "A | B", "class A(BaseModel): x: int\nclass B(BaseModel): y: int<< ~ ; z: int = 0>>"),
     ("-?", "A | <<B ~ C>>", "class A(BaseModel): x: int\nclass <<B ~ C>>(BaseModel): x: int"),
     ("SB", "A | B<< ~  | None>>", "class A(BaseModel): x: int\nclass B(BaseModel): y: int"),
     (
