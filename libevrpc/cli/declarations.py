@@ -1,4 +1,4 @@
-"""Describes the typed services that `MODULE:NAME` stands for, in a process of its own.
+"""Describes the typed services of `MODULE:NAME` or of a module, in a process of its own.
 
 Two versions of a program have modules of the same names, which one process cannot import both. A
 module may also print, start threads or end its process while it is imported.
@@ -7,19 +7,30 @@ module may also print, start threads or end its process while it is imported.
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
 import traceback
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING
 
+from libevrpc.cli.revisions import Copy, export
 from libevrpc.errors import UsageError
 from libevrpc.gen.internal_pb2 import DescribeResponse
 
 if TYPE_CHECKING:
     from libevrpc.server.services.offers import DeclaredKeys, Offer
 
+SIDE = (
+    "MODULE:NAME, FILE.py:NAME, either without a name, a target such as HOST:PORT, or a file of"
+    " `describe --json`"
+)
+_NOT_SEARCHED = re.compile(r"__main__|conftest|tests?|test_.*|.*_test")
+"""These parts of a package are not searched: they run a program, or have stand-ins of services."""
 _IMPORT_S_MAX = 120
 _ANSWER, _ERROR = "answer", "error"
 """The files that the process writes."""
@@ -34,14 +45,21 @@ def names_object(text: str) -> bool:
     return is_name and bool(where) and "://" not in text and not text.startswith("unix@")
 
 
-def describe_declared(target: str) -> DescribeResponse:
+def describe_declared(target: str, revision: str | None = None) -> DescribeResponse:
     """Return what a server of the named services would answer, with their interfaces.
+
+    Args:
+        revision: of the Git repository around the working folder; None: the files as they are.
 
     Raises:
         UsageError: the target is wrong, names no typed service, or its import fails.
     """
     with tempfile.TemporaryDirectory() as folder:
-        command = [sys.executable, "-m", __name__, target, folder]
+        # A file that changes twice within a second could run from old bytecode, so none is written.
+        command = [sys.executable, "-B", "-m", __name__, target, folder]
+        if revision is not None:
+            copy = export(revision, Path(folder))
+            command += [str(copy.original), str(copy.root)]
         nothing = subprocess.DEVNULL
         try:
             status = subprocess.call(
@@ -57,12 +75,12 @@ def describe_declared(target: str) -> DescribeResponse:
         return DescribeResponse.FromString(Path(folder, _ANSWER).read_bytes())
 
 
-def write_description(target: str, folder: Path) -> None:
+def write_description(target: str, folder: Path, copy: Copy | None = None) -> None:
     """Import a target into this process, and write its description or the error to a folder."""
     from libevrpc.server.calls.internal import whole_description
 
     try:
-        response = whole_description(*_offers_in(_imported(target), target))
+        response = whole_description(*_declared(target, copy))
     except UsageError as exc:
         text = str(exc)
     except (Exception, SystemExit) as exc:  # noqa: BLE001 - it is the program's own
@@ -72,28 +90,54 @@ def write_description(target: str, folder: Path) -> None:
     else:
         (folder / _ANSWER).write_bytes(response.SerializeToString())
         return
+    if copy:  # The copy is gone when the user reads this.
+        text = text.replace(f"{copy.root}{os.sep}", "").replace(str(copy.root), "the repository")
+        text += "; a revision lacks uncommitted and generated files, and submodules"
     (folder / _ERROR).write_text(text, "utf-8", "backslashreplace")
 
 
-def _imported(target: str) -> object:
-    from libevrpc.cli.loading import find_object, split_target
+def _declared(target: str, copy: Copy | None) -> tuple[dict[str, Offer], DeclaredKeys]:
+    """Import a target, and return its services and their keys."""
+    from libevrpc.cli.loading import attribute_of, find_module, split_target
 
-    where, _ = split_target(target)
+    where, name = split_target(target) if names_object(target) else (target, "")
     is_file = where.endswith(".py")
+    if copy:
+        where = copy.place_of(where) if is_file else where
+        copy.enter()
     sys.path.insert(0, os.getcwd())
     if is_file:
         # A file inside a package may import its neighbours by their own names.
         sys.path.append(str(Path(where).absolute().parent))
+    elif not (name or copy or find_spec(where.partition(".")[0])):
+        raise UsageError(f"{target}: no such module, and no such file; write {SIDE}")
     loaded = set(sys.modules)
-    # A file that changes twice within a second could otherwise run from its old bytecode.
-    usual, sys.dont_write_bytecode = sys.dont_write_bytecode, True
-    try:
-        found = find_object(target, _EDITION)
-    finally:
-        sys.dont_write_bytecode = usual
-    if is_file:
+    module = find_module(where, target, _EDITION)
+    found = attribute_of(module, name, target) if name else _classes_in(module)
+    if copy:
+        copy.check(module)
+    elif is_file:
         _refuse_mixed_versions(Path(where), sys.modules.keys() - loaded)
-    return found
+    return _offers_in(found, target) if name or found else ({}, {})
+
+
+def _classes_in(module: ModuleType) -> list[type]:
+    """Return the classes of services that a module and those below it have, or have objects of."""
+    from libevrpc.call.service import services_in
+
+    values = list(vars(module).values())
+    for folder in vars(module).get("__path__", ()):
+        for file in sorted(Path(folder).rglob("*.py")):
+            parts = file.relative_to(folder).with_suffix("").parts
+            if all(each.isidentifier() and not _NOT_SEARCHED.fullmatch(each) for each in parts):
+                name = ".".join((module.__name__, *parts)).removesuffix(".__init__")
+                values += vars(import_module(name)).values()
+    # `isinstance` would wake a lazy proxy, which may fail outside of a request.
+    kinds = (each if issubclass(type(each), type) else type(each) for each in values)
+    offered = {kind: set(services) for kind in kinds if (services := services_in(kind))}
+    # An implementation stands for its declaration, since its own defaults apply.
+    bases = {b for k in offered for b in k.__mro__[1:] if offered.get(b, set()) <= offered[k]}
+    return [each for each in offered if each not in bases]
 
 
 def _refuse_mixed_versions(file: Path, modules: set[str]) -> None:
@@ -128,6 +172,7 @@ def _offers_in(found: object, target: str) -> tuple[dict[str, Offer], DeclaredKe
         return dict(services.offers), services.declared_keys
     offers: dict[str, Offer] = {}
     keys: DeclaredKeys = {}
+    interfaces: dict[str, str] = {}
     for each in found if isinstance(found, list | tuple) and found else [found]:
         kind = each if isinstance(each, type) else type(each)
         if hasattr(each, "DESCRIPTOR"):
@@ -137,11 +182,15 @@ def _offers_in(found: object, target: str) -> tuple[dict[str, Offer], DeclaredKe
             text += "; a factory is not called" * (callable(each) and not isinstance(each, type))
             raise UsageError(f"{target} is no typed service: {text}")
         for contract in map(contract_of, services_in(kind)):
-            offers[contract.name] = offer_of_class(kind, contract)
+            offers[contract.name] = offer = offer_of_class(kind, contract)
+            text = offer.interface() if offer.interface and not names_object(target) else ""
+            if interfaces.setdefault(contract.name, text) != text:
+                raise UsageError(f"{target} has several versions of {contract.name}; name a class")
             keys[contract.name] = contract.key
     return offers, keys
 
 
 if __name__ == "__main__":
-    write_description(sys.argv[1], Path(sys.argv[2]))
+    places = list(map(Path, sys.argv[3:]))
+    write_description(sys.argv[1], Path(sys.argv[2]), Copy(*places) if places else None)
     os._exit(0)  # The module may have started threads that never end.

@@ -40,12 +40,17 @@ def find_object(target: str, edition: str = DEFAULT_EDITION) -> Any:
         UsageError: there is no such file, module or name. A module's own errors pass unchanged.
     """
     where, path = split_target(target)
+    return attribute_of(find_module(where, target, edition), path, target)
+
+
+def find_module(where: str, target: str, edition: str) -> ModuleType:
+    """Import the module or file of a target. Raises as `find_object`."""
     if file := Path(where).absolute() if where.endswith(".py") else None:
         if not file.is_file():
             raise UsageError(f"{where}: no such file")
         where = _make_importable(file, edition)
     try:
-        found: Any = importlib.import_module(where)
+        found = importlib.import_module(where)
     except (ModuleNotFoundError, TypeError) as exc:
         missing = getattr(exc, "name", None)
         if not (where.startswith(".") or f"{where}.".startswith(f"{missing}.")):
@@ -53,6 +58,12 @@ def find_object(target: str, edition: str = DEFAULT_EDITION) -> Any:
         raise UsageError(f"{target}: no module {where!r} in {os.getcwd()} or installed") from None
     if file and not file.samefile(getattr(found, "__file__", None) or os.curdir):
         raise UsageError(f"{target}: another module has the name {where}; rename the file")
+    return found
+
+
+def attribute_of(found: Any, path: str, target: str) -> Any:
+    """Return what a dotted name stands for in the module of a target; else raise UsageError."""
+    where = getattr(found, "__name__", target)
     for name in path.split("."):
         if not hasattr(found, name):
             hint = nearest(name, [each for each in dir(found) if not each.startswith("_")])

@@ -109,7 +109,7 @@ def survey(text: str, given: argparse.Namespace) -> Survey:
         EvrpcError: the text is wrong, or no server describes itself.
     """
     if names_object(text):
-        return Survey(_versions_in([(describe_declared(text), [text])]))
+        return survey_source(text)
     target = parse_target(text)
     addresses = find_servers(target, target.service, given)
     distinct: dict[bytes, DescribeResponse] = {}
@@ -133,6 +133,11 @@ def survey(text: str, given: argparse.Namespace) -> Survey:
         problem = f"{len(errors)} of {len(addresses)} servers not described: {errors[0].text}"
         failure = RpcError(errors[0].code, problem, errno=errors[0].errno)
     return Survey(_versions_in(answers.values()), failure)
+
+
+def survey_source(text: str, revision: str | None = None) -> Survey:
+    """Describe the services of a program's source, as `describe_declared` does."""
+    return Survey(_versions_in([(describe_declared(text, revision), [text])]))
 
 
 def _versions_in(answers: Iterable[tuple[DescribeResponse, list[str]]]) -> dict[str, list[Version]]:

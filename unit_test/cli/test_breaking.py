@@ -232,7 +232,7 @@ def test_what_a_name_may_stand_for(run: Any, name: str, source: str) -> None:
         ("drafted:Stock", "class Stock: DESCRIPTOR = None", "buf breaking"),
         ("drafted:Shop", "\n1 / 0", "ZeroDivisionError: division by zero (./drafted.py, line 2)"),
         ("drafted:Shop", "class", "SyntaxError"),
-        ("drafted.py", "", "it needs a name"),
+        ("absent.py", "", "absent.py: no such file"),
         ("localhost", "", "no such file; write MODULE:NAME"),
         ("localhost:99999", "", "port"),
         ("shop.proto", "", "buf breaking"),

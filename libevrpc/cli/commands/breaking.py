@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 from collections.abc import Sequence
 
 from libevrpc.call.interface.changes import USE_BUF, compare
 from libevrpc.call.interface.findings import Finding, Verdict
 from libevrpc.call.interface.format import Service
 from libevrpc.cli.arguments import add_client_arguments
-from libevrpc.cli.declarations import names_object
+from libevrpc.cli.declarations import SIDE, names_object
 from libevrpc.cli.descriptions import named
 from libevrpc.cli.output import ExitStatus, print_json, print_line
-from libevrpc.cli.versions import read_saved, shown_groups, survey
+from libevrpc.cli.versions import read_saved, shown_groups, survey, survey_source
 from libevrpc.errors import UsageError
 from libevrpc.registry.targets import parse_target
 
-_SIDE = "MODULE:NAME, FILE.py:NAME, a target such as HOST:PORT, or a file of `describe --json`"
+_REVISION = re.compile(r"git:(?!\d{1,5}$)(.*)")
+"""A number of up to five digits is the port of a host named git."""
 _CONCLUSIONS = {
     Verdict.BREAKS: "The change breaks old clients.",
     Verdict.CANNOT_TELL: "The descriptions cannot tell whether old clients keep working.",
@@ -32,9 +34,9 @@ _LIMITS = (
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments."""
-    parser.add_argument("new", metavar="NEW", help=f"the new version: {_SIDE}")
+    parser.add_argument("new", metavar="NEW", help=f"the new version: {SIDE}")
     parser.add_argument(
-        "--against", metavar="OLD", required=True, help="the old version, in any of these forms"
+        "--against", metavar="OLD", required=True, help="any of these, or git:REV for NEW at REV"
     )
     parser.add_argument(
         "--service",
@@ -84,21 +86,47 @@ def _is_file(text: str) -> bool:
     return os.path.isfile(text) or (":" not in os.path.splitdrive(text)[1] and "unix@" not in text)
 
 
+def _is_source(text: str) -> bool:
+    """Return True for a module or FILE.py, with or without a name."""
+    if not _is_file(text):
+        return names_object(text) and _revision_in(text) is None
+    is_module = all(each.isidentifier() for each in text.split("."))
+    return text.endswith(".py") or (
+        is_module and (os.path.isdir(text) or not os.path.lexists(text))
+    )
+
+
+def _revision_in(text: str) -> str | None:
+    """Return the REV of git:REV, unless the text names a file or is a local MODULE:NAME."""
+    found = _REVISION.fullmatch(text)
+    is_local = names_object(text) and any(map(os.path.isfile, ("git.py", "git/__init__.py")))
+    return found[1] if found and not (is_local or os.path.isfile(text)) else None
+
+
 def _service_in(text: str) -> str:
     """Return the service that a side names, as in center://HOST:PORT/shop.Orders; else nothing."""
-    return "" if _is_file(text) or names_object(text) else parse_target(text).service
+    return parse_target(text).service if "://" in text and not _is_file(text) else ""
 
 
 def _side(text: str, given: argparse.Namespace) -> tuple[Sequence[Service], list[Finding]]:
     """Return all versions of the services of one side, and a note for each that has several."""
-    if _is_file(text):
-        if text.endswith(".proto"):
-            raise UsageError(f"{text}: this command is for typed services; use `buf breaking`")
-        if text.endswith(".py") or not os.path.lexists(text):
-            problem = "it needs a name" if os.path.lexists(text) else "no such file"
-            raise UsageError(f"{text}: {problem}; write {_SIDE}")
+    if _is_file(text) and text.endswith(".proto"):
+        raise UsageError(f"{text}: this command is for typed services; use `buf breaking`")
+    if (revision := _revision_in(text)) is not None:
+        if not _is_source(given.new):
+            raise UsageError(f"{text} can only be OLD, and needs a module or FILE.py as NEW")
+        try:
+            found = survey_source(given.new, revision)
+        except UsageError as exc:
+            raise UsageError(f"{text}: {exc}") from None
+    elif _is_source(text):
+        found = survey_source(text)
+    elif _is_file(text):
+        if not os.path.lexists(text):
+            raise UsageError(f"{text}: no such file; write {SIDE}")
         return read_saved(text), []
-    found = survey(text, given)
+    else:
+        found = survey(text, given)
     if found.failure:  # The server that has not answered may have the version that breaks.
         raise found.failure
     notes = []
