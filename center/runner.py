@@ -400,7 +400,7 @@ class Runner:
         service = CenterService(self.snapshot, self._polls, self, self._figures, settings=settings)
         server.add_service(service, inline=True)
         if settings.reload_rules:
-            rule_file = RuleFile(settings, ("register",), check_rules, service.take_rules)
+            rule_file = RuleFile(settings, ("register",), check_rules, service.apply_rules)
             parts_of(server).threads.rule_file = rule_file
         server.add_service({"Figures": self._overview.answer}, OVERVIEW, inline=True)
         server.add_service({"Trouble": self._overview.answer_trouble}, TROUBLE, inline=True)

@@ -8,7 +8,7 @@ from typing import Any
 from opentelemetry.instrumentation.instrumentor import BaseInstrumentor
 from opentelemetry.instrumentation.utils import is_instrumentation_enabled
 
-from libevrpc.call.interception import Call, Interceptor, agent
+from libevrpc.call.interception import Call, Interceptor, automatic
 from libevrpc.interceptors import Tracing
 
 __all__ = ["LibevrpcInstrumentor"]
@@ -41,7 +41,7 @@ class LibevrpcInstrumentor(BaseInstrumentor):
         return ()
 
     def _instrument(self, **kwargs: Any) -> None:
-        agent.around = _AutomaticTracing(kwargs.get("tracer_provider")).around
+        automatic.append(_AutomaticTracing(kwargs.get("tracer_provider")).around)
 
     def _uninstrument(self, **kwargs: Any) -> None:
-        agent.around = None
+        automatic.clear()

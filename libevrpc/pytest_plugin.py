@@ -28,6 +28,17 @@ if TYPE_CHECKING:
 __all__ = ["rpc_serve"]
 
 
+@pytest.fixture(autouse=True)
+def _rpc_serve_comes_first(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give the test's other fixtures the clients of `rpc_serve`, whatever their order is."""
+    with ExitStack() as stack:
+        if "rpc_serve" in request.fixturenames:
+            from libevrpc.client.under_test import REGISTRY
+
+            stack.enter_context(REGISTRY.scope())
+        yield
+
+
 @pytest.fixture
 def rpc_serve() -> Iterator[Serve]:
     """Provide a pytest fixture that starts servers and stops them at the end of the test.

@@ -118,7 +118,7 @@ class CenterService:
         access = Access(settings.register, self._started_s)
         self._reports = Reports(node, figures, access, clock, settings.expiry_s)
 
-    def take_rules(self, settings: CenterSettings) -> None:
+    def apply_rules(self, settings: CenterSettings) -> None:
         """Check all later requests by the `register` of these settings."""
         self._reports.access = Access(settings.register, self._started_s)
 

@@ -24,7 +24,7 @@ from types import AsyncGeneratorType, FunctionType, GeneratorType, MethodType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from libevrpc.aliases import also_named
-from libevrpc.config.loading import WithoutAgent
+from libevrpc.config.loading import Untraced
 from libevrpc.errors import UsageError
 from libevrpc.native import accelerated
 
@@ -190,19 +190,14 @@ def _has_code(function: object) -> bool:
     return isinstance(getattr(getattr(function, "__code__", None), "co_flags", 0), int)
 
 
-class _Agent:
-    """Lets a tracing agent add an interceptor to each new server and client of the program."""
-
-    around: Callable[[tuple[Interceptor, ...]], Iterable[Interceptor]] | None = None
-
-    def added_to(self, own: Iterable[Interceptor]) -> Iterable[Interceptor]:
-        """Return the interceptors to run in place of a server's or a client's own."""
-        if self.around is None or isinstance(own, WithoutAgent):
-            return own
-        return self.around(Chain(own).interceptors)
+automatic: list[Callable[[tuple[Interceptor, ...]], Iterable[Interceptor]]] = []
+"""While OpenTelemetry instruments the program, has the function that adds its interceptor."""
 
 
-agent = _Agent()
+def with_automatic(own: Iterable[Interceptor]) -> Iterable[Interceptor]:
+    """Return the interceptors that a new server or client runs, given its own."""
+    is_traced = automatic and not isinstance(own, Untraced)
+    return automatic[0](Chain(own).interceptors) if is_traced else own
 
 
 class Chain:

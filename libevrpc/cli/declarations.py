@@ -6,6 +6,7 @@ module may also print, start threads or end its process while it is imported.
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 import subprocess
@@ -25,12 +26,10 @@ from libevrpc.gen.internal_pb2 import DescribeResponse
 if TYPE_CHECKING:
     from libevrpc.server.services.offers import DeclaredKeys, Offer
 
-SIDE = (
-    "MODULE:NAME, FILE.py:NAME, either without a name, a target such as HOST:PORT, or a file of"
-    " `describe --json`"
-)
-_NOT_SEARCHED = re.compile(r"__main__|conftest|tests?|test_.*|.*_test")
-"""These parts of a package are not searched: they run a program, or have stand-ins of services."""
+SIDE = "MODULE[:NAME], FILE.py[:NAME], a target such as HOST:PORT, or a file of `describe --json`"
+_NOT_SEARCHED = re.compile(r"__main__|conftest|tests?|test_.*")
+"""These parts of a package are not searched: they run a program, or have fakes of services."""
+_DECORATOR = r"@(\w+\.)*service\b|\bimport service\b|libevrpc\.service\b"
 _IMPORT_S_MAX = 120
 _ANSWER, _ERROR = "answer", "error"
 """The files that the process writes."""
@@ -84,7 +83,8 @@ def write_description(target: str, folder: Path, copy: Copy | None = None) -> No
     except UsageError as exc:
         text = str(exc)
     except (Exception, SystemExit) as exc:  # noqa: BLE001 - it is the program's own
-        last = traceback.extract_tb(exc.__traceback__)[-1]
+        frames = traceback.extract_tb(exc.__traceback__)[::-1]
+        last = next((each for each in frames if "site-packages" not in each.filename), frames[0])
         place = "" if isinstance(exc, SyntaxError) else f" ({last.filename}, line {last.lineno})"
         text = f"{target}: its import has raised {type(exc).__name__}: {exc}{place}"
     else:
@@ -125,19 +125,35 @@ def _classes_in(module: ModuleType) -> list[type]:
     """Return the classes of services that a module and those below it have, or have objects of."""
     from libevrpc.call.service import services_in
 
-    values = list(vars(module).values())
+    sources = {}
     for folder in vars(module).get("__path__", ()):
         for file in sorted(Path(folder).rglob("*.py")):
             parts = file.relative_to(folder).with_suffix("").parts
             if all(each.isidentifier() and not _NOT_SEARCHED.fullmatch(each) for each in parts):
                 name = ".".join((module.__name__, *parts)).removesuffix(".__init__")
-                values += vars(import_module(name)).values()
-    # `isinstance` would wake a lazy proxy, which may fail outside of a request.
-    kinds = (each if issubclass(type(each), type) else type(each) for each in values)
-    offered = {kind: set(services) for kind in kinds if (services := services_in(kind))}
+                sources[name] = file.read_text("utf-8", "replace")
+
+    def classes(pattern: str) -> dict[type, None]:
+        """Import only the modules that match, since a script or a migration would run."""
+        modules = [module, *(import_module(e) for e in sources if re.search(pattern, sources[e]))]
+        values = (value for each in modules for value in list(vars(each).values()))
+        # `isinstance` would evaluate a lazy proxy, which may fail outside of a request.
+        kinds = (each if issubclass(type(each), type) else type(each) for each in values)
+        return dict.fromkeys(filter(services_in, kinds))
+
+    names = "|".join(re.escape(each.__name__) for each in classes(_DECORATOR))
+    found = classes(rf"{_DECORATOR}|(?m:^class \w+\([^)]*\b({names or '$^'})\b)")
     # An implementation stands for its declaration, since its own defaults apply.
-    bases = {b for k in offered for b in k.__mro__[1:] if offered.get(b, set()) <= offered[k]}
-    return [each for each in offered if each not in bases]
+    bases = {base for each in found for base in each.__mro__[1:]}
+    return [each for each in found if each not in bases or _has_body(each)]
+
+
+def _has_body(kind: type) -> bool:
+    """Return False for a class that only declares its services."""
+    from libevrpc.server.services.handlers import has_no_body
+
+    methods = (each for name, each in vars(kind).items() if not name.startswith("_"))
+    return not all(map(has_no_body, filter(inspect.isfunction, methods)))
 
 
 def _refuse_mixed_versions(file: Path, modules: set[str]) -> None:

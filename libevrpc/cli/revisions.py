@@ -18,7 +18,7 @@ from libevrpc.errors import UsageError
 _INSTALLED = {"site-packages", "dist-packages"}
 _LIBRARIES = Path(os.__file__).resolve().parent, Path(__file__).resolve().parents[1]
 """Python's and libevrpc's own modules. Like installed ones, they may lie within a work tree."""
-_WITHOUT_TRACES = ("core.splitIndex=false", "core.fsmonitor=", f"core.hooksPath={os.devnull}")
+_NO_SIDE_EFFECTS = ("core.splitIndex=false", "core.fsmonitor=", f"core.hooksPath={os.devnull}")
 """Writing any index could otherwise add a file to .git, or run a hook (git-config, githooks)."""
 
 
@@ -30,7 +30,7 @@ def export(revision: str, folder: Path) -> Copy:
     """
 
     def git(*words: str, problem: str = "") -> str:
-        options = [word for each in _WITHOUT_TRACES for word in ("-c", each)]
+        options = [word for each in _NO_SIDE_EFFECTS for word in ("-c", each)]
         environment = {**os.environ, "GIT_INDEX_FILE": str(folder / "index")}
         try:
             done = subprocess.run(
@@ -79,7 +79,7 @@ class Copy:
         os.chdir(self.place_of(os.curdir))
 
     def check(self, named: ModuleType) -> None:
-        """Raise UsageError for an import of today's source, with which any change would pass."""
+        """Raise UsageError if the work tree was imported: it would be compared with itself."""
         own = [named.__file__] if named.__file__ else named.__path__
         strays = [each for each in own if not Path(each).resolve().is_relative_to(self.root)]
         installed = {file for files in self._installs().values() for file in files}

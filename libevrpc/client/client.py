@@ -22,7 +22,7 @@ from libevrpc.aliases import also_named
 from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
 from libevrpc.balancing.breaker import BreakerPolicy
 from libevrpc.balancing.retry import RetryBudget
-from libevrpc.call.interception import Chain, Interceptor, agent
+from libevrpc.call.interception import Chain, Interceptor, with_automatic
 from libevrpc.call.scope import current_scope
 from libevrpc.call.stream import Stream
 from libevrpc.channel.channel import Channel
@@ -147,7 +147,7 @@ class ClientBase:
         ssl_context: ssl.SSLContext | None = None,
         **settings: Unpack[ClientArguments],
     ) -> None:
-        self._chain = Chain(agent.added_to(interceptors))
+        self._chain = Chain(with_automatic(interceptors))
         self._ssl_context = ssl_context
         self._balancer_class = _own_balancer(balancer)
         given = {
@@ -228,14 +228,15 @@ class ClientBase:
         usual = vars(_copied_client(RpcClient, *self._arguments()))
         return {name: value for name, value in vars(self).items() if name not in usual}
 
-    def _arguments(self) -> tuple[str | None, dict[str, Any]]:
+    def _arguments(self) -> tuple[Any, dict[str, Any]]:
         """Return the target and all settings, as arguments of an equal client."""
         settings = dataclasses.asdict(self.settings) | {"timeout_s": self.timeout_s}
         settings["keep_freed_bytes"] = requested_keep_bytes(self.settings)
         settings |= {"interceptors": self._chain.interceptors, "ssl_context": self._ssl_context}
         if self._balancer_class is not None:
             settings["balancer"] = self._balancer_class
-        return None if self._test_registry() else self._target.text, settings
+        # In another process, the copy of a test's client must not fall back to a real cluster.
+        return ... if self._test_registry() else self._target.text, settings
 
     # -- calls --------------------------------------------------------------------------
 
@@ -496,7 +497,7 @@ class ClientBase:
             return lambda endpoint: Channel(
                 endpoint,
                 loop,
-                *tests.adapted(endpoint, settings, options, times),
+                *tests.options_for(endpoint, settings, options, times),
                 factory=connections,
             )
         return lambda endpoint: Channel(endpoint, loop, options, times, factory=connections)
@@ -764,9 +765,7 @@ class RpcClient(ClientBase):
             self.close()
 
 
-def _copied_client(
-    kind: type[ClientBase], target: str | None, settings: dict[str, Any]
-) -> ClientBase:
+def _copied_client(kind: type[ClientBase], target: Any, settings: dict[str, Any]) -> ClientBase:
     """Make a copied client, whatever arguments its subclass takes."""
     client = kind.__new__(kind)
     ClientBase.__init__(client, target, **settings)
@@ -776,10 +775,13 @@ def _copied_client(
 def _target_of(
     client: ClientBase, given: object, config: str | os.PathLike[str] | None
 ) -> tuple[Target, TestRegistry | None]:
-    """Return the given target, or else that of the settings with the registry of tests."""
+    """Return the given target, or else that of the settings with the registry of tests.
+
+    `...` stands for the target of a test's client that is being copied.
+    """
     if isinstance(given, str):
         return parse_target(given), None
-    if given is not None:
+    if given not in (None, ...):
         kind = with_article(type(given).__name__)
         raise ConfigError(f"target is {kind}: write it as text, host:port")
     # These classes take milliseconds to make.
@@ -787,15 +789,15 @@ def _target_of(
     from libevrpc.config.client_section import ClientSection
 
     settings = load_settings(ClientSection, config=config)
-    if settings.target:
+    if settings.target and given is None:
         with settings.located("target"):
             target = parse_target(settings.target)
         is_in_own_file = config is not None and "target" in settings.places()
-        if is_in_own_file or REGISTRY.has(target):
+        if is_in_own_file or REGISTRY.is_named_by(target):
             return target, None
         # Not even after its test may a client of that test reach a real cluster.
         return NO_TARGET if REGISTRY.is_open else target, REGISTRY
-    if REGISTRY.is_open or may_be_for_test(client):
+    if given is ... or REGISTRY.is_open or may_be_for_test(client):
         return NO_TARGET, REGISTRY
     raise ConfigError(
         "the client has no target: pass one, such as host:port or center://host:8899, or set"

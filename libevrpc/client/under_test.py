@@ -7,9 +7,9 @@ any scope is open, these clients ask this registry in place of the one in their 
 from __future__ import annotations
 
 import contextlib
-import inspect
 import sys
 import threading
+import traceback
 import weakref
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field, replace
@@ -24,7 +24,7 @@ from libevrpc.config.derived import tls_mode
 from libevrpc.config.patterns import patterns_of_service
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.net.dialer import DialOptions
-from libevrpc.registry.base import list_services
+from libevrpc.registry.base import FixedResolver, list_services
 from libevrpc.registry.targets import DIRECT, Target
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class TestRegistry:
         """Whether a test is running."""
         return bool(self._scopes)
 
-    def has(self, target: Target) -> bool:
+    def is_named_by(self, target: Target) -> bool:
         """Return True if a target names a server of the test, or a registry of such a server."""
         addresses = {each.address for each in target.endpoints}
         return any(
@@ -138,7 +138,7 @@ class TestRegistry:
             for resolver, on_update in self.listeners.copy().items():
                 on_update(self._endpoints_of(resolver.service))
 
-    def adapted(
+    def options_for(
         self, endpoint: Endpoint, own: ClientSettings, options: ConnectionOptions, dial: DialOptions
     ) -> tuple[ConnectionOptions, DialOptions]:
         """Return a client's options for a test's server, since its own are for a real cluster."""
@@ -172,22 +172,16 @@ class TestRegistry:
         return EndpointSet((), unusable=text)
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class _Resolver:
+class _Resolver(FixedResolver):
     """Follows one service; see `Resolver`."""
 
-    registry: TestRegistry
-    service: str
+    def __init__(self, registry: TestRegistry, service: str) -> None:
+        self.registry = registry
+        self.service = service
 
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
         self.registry.listeners[self] = on_update
         self.registry.publish()
-
-    def error_state(self) -> None:
-        pass
-
-    def refresh(self) -> None:
-        pass
 
     def close(self) -> None:
         self.registry.listeners.pop(self, None)
@@ -202,11 +196,14 @@ def may_be_for_test(client: object) -> bool:
     A test imports and constructs its services before it serves them. Anywhere else, and in a
     process without tests, a missing target is an error at once.
     """
-    frame = inspect.currentframe()
-    while frame and any(frame.f_locals.get(name) is client for name in ("self", "client")):
-        frame = frame.f_back
-    if frame is None or sys.modules.keys().isdisjoint(_TEST_MODULES):
+    if sys.modules.keys().isdisjoint(_TEST_MODULES):
         return False
-    if frame.f_code.co_name == "<module>":
-        return frame.f_globals.get("__name__") != "__main__"
-    return frame.f_code.co_name in ("__init__", "__post_init__")
+    for frame, _ in traceback.walk_stack(None):
+        function, module = frame.f_code.co_name, frame.f_globals
+        if function == "<module>" and module.get("__spec__") and module["__name__"] != "__main__":
+            return True
+        # `unittest.main` is a class, whose constructor runs all tests.
+        is_constructor = function == "__init__" and module.get("__name__") != "unittest.main"
+        if is_constructor and frame.f_locals.get("self") is not client:
+            return True
+    return False

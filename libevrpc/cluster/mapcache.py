@@ -583,7 +583,8 @@ class MapCache:
             actions += [self._record(), MapAdopted(found)]
             return
         actions.append(self._record())
-        if self.usable:  # without one, calls fail with the reason
+        # Without servers to go on with, calls fail with the reason. `dev` reports its own restarts.
+        if self.usable and not found.cluster_id.startswith(TEMPORARY_PREFIX):
             actions.append(Note("map without servers: calls go on with the last known servers"))
 
     def _interval_s(self) -> float:

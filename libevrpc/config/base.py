@@ -42,12 +42,12 @@ class Settings(_WithOrigins):
         For errors that appear after the file was read: a missing secret, a port in use.
 
         Args:
-            usual: the setting that caused the error if its text does not begin with ``name = ``.
+            usual: the setting that caused the error if its text does not begin with a name.
         """
         try:
             yield
         except ConfigError as exc:
-            named = str(exc).partition(" = ")[0]
+            named = str(exc).partition(" ")[0].removesuffix(":")
             place = self.places().get(named if named in rules_of(type(self)) else usual)
             if place is None:
                 raise

@@ -196,21 +196,16 @@ class Reloading(Generic[_T]):
     It reads them again after a change, so a new secret needs no restart. While they are invalid,
     the last valid value stays in use.
 
-    Args:
-        first: a value that was read earlier; the first call then reads the files.
-
     Raises:
-        ConfigError: `read` does, the first time, and there is no `first`.
+        ConfigError: `read` does, the first time.
     """
 
-    def __init__(
-        self, what: str, paths: Iterable[str], read: Callable[[], _T], first: _T | None = None
-    ) -> None:
+    def __init__(self, what: str, paths: Iterable[str], read: Callable[[], _T]) -> None:
         self._what, self._read = what, read
         self._paths = list(filter(None, paths))
         # The state is taken first, so that a change during the read is noticed. Both are stored
         # together, so that a slower thread cannot leave an old value beside a new state.
-        self._latest = (list(map(_state, self._paths)), read()) if first is None else ([], first)
+        self._latest = list(map(_state, self._paths)), read()
         self._again_s = math.inf
 
     def __call__(self) -> _T:

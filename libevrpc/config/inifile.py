@@ -8,6 +8,7 @@ There are no continuation lines and no interpolation. `configparser` keeps no li
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,6 +17,9 @@ from libevrpc.config.quotes import plain_value
 from libevrpc.config.spelling import nearest
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
+
+READ_EVENT = "libevrpc.read_ini"
+"""The audit event (PEP 578) from which `libevrpc dev` learns which files to watch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +67,7 @@ def read_ini(path: str | Path) -> IniFile:
     Raises:
         ConfigError: it cannot be read, or a line has a wrong form.
     """
+    sys.audit(READ_EVENT, path)
     return parse_ini(read_text(path), str(path))
 
 

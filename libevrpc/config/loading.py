@@ -46,8 +46,8 @@ NO_CONFIG = os.devnull
 """As `config`, this reads no file, not even that of `CONFIG_VARIABLE`."""
 
 
-class WithoutAgent(tuple[Any, ...]):
-    """As `interceptors`, these are all: a tracing agent adds none."""
+class Untraced(tuple[Any, ...]):
+    """Holds the `interceptors` of a server or client to which OpenTelemetry must add none."""
 
     __slots__ = ()
 
@@ -55,7 +55,7 @@ class WithoutAgent(tuple[Any, ...]):
 INTERNAL: Mapping[str, Any] = {
     "config": NO_CONFIG,
     "edition": compat.DEFAULT_EDITION,
-    "interceptors": WithoutAgent(),
+    "interceptors": Untraced(),
 }
 """Arguments for the library's own servers and clients, which a program's choices must not alter."""
 FILE_PLACE = "config"

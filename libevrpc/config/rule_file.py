@@ -48,22 +48,28 @@ class RuleFile(Generic[_Kind]):
         elif fixed:
             text = "reload_rules does not change %s, since an argument or a variable sets it"
             log.warning(text, " or ".join(fixed))
-        paths = [self._path] if self._names else []
-        self._latest = Reloading("set of access rules", paths, self._read, first=settings)
 
     def start(self) -> None:
-        """Apply the file as it is now: a new process may be the fork of a parent with old rules."""
-        self._take(self._latest())
+        """Apply the file as it is now.
+
+        Raises:
+            ConfigError: it is damaged. This process may be the fork of a parent that still has the
+                rules of its own start, which must not admit a caller again.
+        """
+        self._latest = Reloading("set of access rules", [self._path], self._read)
+        self._apply_changes(self._latest())
 
     def poll(self) -> None:
         """Apply the file if it has changed, and has then stayed the same since the last call."""
         # An editor may have written only a part, whose rules could admit more than the whole.
         earlier, self._polled = self._polled, self._latest()
         if earlier is self._polled and self._is_valid:
-            self._take(earlier)
+            self._apply_changes(earlier)
 
     def _read(self) -> _Kind:
-        self._is_valid = False
+        if not self._names:
+            return self._first
+        was_valid, self._is_valid = self._is_valid, False
         settings = reread(self._first, self._names)
         for name in (each for each in ACCESS_SETTINGS if each in self._names):
             if getattr(self._applied, name) and not getattr(settings, name):
@@ -71,10 +77,12 @@ class RuleFile(Generic[_Kind]):
                 raise ConfigError(f"{self._path}: {text}; if you mean that, write {name} = *=*")
         with settings.located(self._names[0]):
             self._check(settings)
+        if not was_valid:
+            log.info("%s is valid again", self._path)
         self._is_valid = True
         return settings
 
-    def _take(self, settings: _Kind) -> None:
+    def _apply_changes(self, settings: _Kind) -> None:
         changed = [e for e in self._names if getattr(settings, e) != getattr(self._applied, e)]
         if changed:
             self._apply(settings)

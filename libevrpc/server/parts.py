@@ -113,7 +113,7 @@ class ServerParts:
         )
         if settings.reload_rules:
             names = "allow", "admins"
-            self.threads.rule_file = RuleFile(settings, names, self._check_rules, self._take_rules)
+            self.threads.rule_file = RuleFile(settings, names, self._check_rules, self._apply_rules)
         self.own_pages.pages._metrics_.append(self._tls_metrics)
         self.services.on_keys = lambda keys: keys.show_on(self.own_pages.pages)
         with settings.located():
@@ -136,7 +136,7 @@ class ServerParts:
         policy.check_methods(entries)
         policy.check_services(entries)
 
-    def _take_rules(self, settings: ServerSettings) -> None:
+    def _apply_rules(self, settings: ServerSettings) -> None:
         if settings.allow:
             self.own_pages.shows_error_texts = False
         with self.state.change_lock:

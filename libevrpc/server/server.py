@@ -12,7 +12,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc import gil
 from libevrpc.aliases import also_named
-from libevrpc.call.interception import Interceptor, agent
+from libevrpc.call.interception import Interceptor, with_automatic
 from libevrpc.call.service import declared_key
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.server_settings import ServerSettings
@@ -112,7 +112,7 @@ class RpcServer:
         self._parts = ServerParts(
             self,
             self._part_factories_(),
-            agent.added_to(interceptors),
+            with_automatic(interceptors),
             ssl_context,
             ready_check,
             hooks,

@@ -100,6 +100,8 @@ class ServerThreads:
     ) -> None:
         """Serve the connections of these sockets. Once."""
         settings = self._settings
+        if self.rule_file is not None:
+            self.rule_file.start()
         self._policy.start(methods.by_name.values())
         if any(entry.is_async for entry in methods.by_name.values()):
             self.start_runner()
@@ -134,7 +136,6 @@ class ServerThreads:
         if self.tls is not None:
             self.tls.watch(self._dispatch_thread.loop)
         if self.rule_file is not None:
-            self.rule_file.start()
             self._dispatch_thread.loop.post(
                 partial(_keep_polling, self.rule_file, self._dispatch_thread.loop)
             )

@@ -46,6 +46,7 @@ class Span:
     end: int
 
     def __post_init__(self):
+        checked.append(self.start)
         if self.end < self.start:
             raise ValueError("it ends before its start")
 
@@ -54,6 +55,7 @@ class Span:
 class Node:
     value: int
     next: "Node | None" = None
+    spans: tuple[Span, ...] = ()
 
 
 @libevrpc.service
@@ -66,6 +68,7 @@ class Catalog:
         prices: dict[str, float] | None = None,
         pair: tuple[int, str] = (0, ""),
         span: Span | None = None,
+        tags: Annotated[list[str], msgspec.Meta(max_length=1)] = (),
     ) -> None: ...
     def link(self, node: Node) -> None: ...
     def load(self, lines: Iterator[Line]) -> None:
@@ -135,6 +138,22 @@ def test_positional_unknown_and_missing_arguments_are_listed(refusal):
 def test_a_fault_of_a_validator_does_not_hide_the_refusal(refusal):
     error = refusal("add", {"shelf": "top", "product": {"sku": "bug", "inStock": 1}})
     assert (fields_of(error), error.details["invalid-fields-cut"]) == (["shelf"], "true")
+
+
+def test_the_first_problem_is_listed_although_it_is_in_no_part(refusal):
+    error = refusal("order", {"lines": [], "tags": ["a", "b", 3]})
+    assert len(problems := error.details["invalid-fields"].split("}, ")) <= 2
+    assert error.text.partition(": ")[2] in problems[0]
+    assert fields_of(error)[-1] == "tags[2]"
+
+
+def test_a_nested_request_is_not_read_once_for_each_level(refusal):
+    message = {"spans": [{"start": 1, "end": 2}] * 5000, "value": "x"}
+    for _ in range(12):
+        message = {"next": message, "value": 1}
+    checked.clear()
+    refusal("link", {"node": message})
+    assert 5000 <= len(checked) <= 6 * 5000
 
 
 def chain(depth):

@@ -102,7 +102,12 @@ def test_a_revision_leaves_the_repository_alone(
 def test_all_services_of_a_package(run: Any) -> None:
     stop = "raise SystemExit"
     files = {"shop/__main__.py": stop, "shop/tests/fakes.py": stop, "shop/__init__.py": ""}
-    files |= {"shop/api.py": service(), "shop/more/stock.py": service("Stock"), "models.py": OLD}
+    files |= {"shop/reset.py": stop, "shop/migrations/env.py": stop}
+    files |= {
+        "shop/api.py": service(),
+        "shop/more/stock_test.py": service("Stock"),
+        "models.py": OLD,
+    }
     commit(files)
     answer = run("breaking", "shop", "--against", "git:HEAD", "--json").json
     assert answer == {"verdict": "compatible", "services": ["Shop", "Stock"], "findings": []}
@@ -110,6 +115,15 @@ def test_all_services_of_a_package(run: Any) -> None:
     Path("shop/api.py").unlink()
     answer = run("breaking", "shop", "--against", "git:HEAD")
     assert (answer.status, answer.out.count("new servers lack the service")) == (1, 2)
+
+
+def test_a_subclass_does_not_hide_a_service_that_has_a_body(run: Any) -> None:
+    place = "    def place(self, count: int = {}) -> int: return 1\n"
+    real = "import libevrpc\n@libevrpc.service\nclass Shop:\n" + place
+    fake = "from shop.api import Shop\nclass Fake(Shop):\n" + place.format(1)
+    commit({"shop/api.py": real.format(1), "shop/fake.py": fake})
+    write({"shop/api.py": real.format(2)})
+    assert "several versions of Shop" in run("breaking", "shop", "--against", "git:main").err
 
 
 def test_an_implementation_stands_for_its_imported_declaration(run: Any) -> None:

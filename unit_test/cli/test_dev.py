@@ -22,9 +22,10 @@ from libevrpc import EvrpcError, RpcClient, RpcError
 from libevrpc.cli.commands.dev import _environment, _labels_of, _notes_on_tls
 from libevrpc.cli.dev import center, supervisor
 from libevrpc.cli.dev.imports import ImportedFiles, ImportRecorder, record_loaded_modules, stamp_of
-from libevrpc.cli.dev.log import LabelledLog, LineReader
+from libevrpc.cli.dev.log import LabelledLog, read_lines
 from libevrpc.cli.dev.service import Service
 from libevrpc.cli.main import main
+from libevrpc.config.inifile import READ_EVENT
 from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import ClientSettings
 from unit_test.support.clock import FakeClock
@@ -375,7 +376,7 @@ def test_the_first_line_waits_for_ready_servers_but_not_for_ever_for_absent_ones
 def recorded(folder, monkeypatch):
     """Give a recorder of this process's imports, and what `dev` reads of it."""
     monkeypatch.syspath_prepend(folder)
-    files = ImportedFiles(folder / "record", [], [".env"])
+    files = ImportedFiles(folder / "record", [])
     files.reset()
     recorder = ImportRecorder(str(files.record))
     monkeypatch.setattr(sys, "meta_path", [recorder, *sys.meta_path])
@@ -403,13 +404,12 @@ def test_a_missing_module_is_noticed_wherever_it_appears(recorded, folders, adde
     assert recorded[1]() == [added]
 
 
-def test_files_of_settings_are_watched_unless_the_service_writes_them(recorded):
+def test_files_of_settings_are_watched_but_no_other_files(recorded):
     recorder, changed = recorded
-    names = ".env.local", "shop/test.env", "logging.ini", "state.ini", "shop.db", "env"
+    names = ".env.local", "shop/test.env", "own.cfg", "state.ini", "shop.db", "env"
     for name in names:
-        recorder.record_settings_file("open", (Path(name), "r", os.O_RDONLY))
+        recorder.record_settings_file(READ_EVENT if name == "own.cfg" else "open", (Path(name),))
     recorder.record_settings_file("open", (3, "r", os.O_RDONLY))
-    recorder.record_settings_file("open", ("state.ini", "w", os.O_WRONLY))
     for name in (".env", *names):
         Path(name).write_text("A=1")
     assert changed() == [".env", *names[:3]]
@@ -436,19 +436,15 @@ def test_a_service_follows_its_env_file_and_its_ini_file(session):
     assert session.run("bank:Bank", "--config", "own.cfg", *OWN_HOST, user=user) == 0
 
 
-def test_a_prompt_is_shown_once_its_line_has_stopped_growing(capsys):
+def test_a_prompt_is_shown_without_the_end_of_its_line(capsys):
     def shown(text):
         wait_until(
-            lambda: (
-                reader.show_prompt()
-                or printed.append(capsys.readouterr().err)
-                or "".join(printed).endswith(text)
-            )
+            lambda: printed.append(capsys.readouterr().err) or "".join(printed).endswith(text)
         )
 
     log, printed = LabelledLog(["A", "B"]), []
     read, write = os.pipe()
-    reader = LineReader(open(read, "rb"), partial(log.write, "A"))  # noqa: SIM115
+    reader = read_lines(open(read, "rb"), partial(log.write, "A"))  # noqa: SIM115
     os.write(write, b"one\r\n(Pdb) ")
     shown("(Pdb) ")  # It ends the holding back too.
     os.write(write, b"5\n(Pdb) ")
@@ -456,7 +452,7 @@ def test_a_prompt_is_shown_once_its_line_has_stopped_growing(capsys):
     log.write("B", "other")
     os.write(write, b"last")
     os.close(write)
-    reader.thread.join()
+    reader.join()
     lines = "A      | one", "A      | (Pdb) 5", "A      | (Pdb) ", "B      | other", "A      | last"
     assert "".join(printed) + capsys.readouterr().err == "".join(f"{each}\n" for each in lines)
 

@@ -4,6 +4,7 @@ import asyncio
 import copy
 import dataclasses
 import importlib
+import pickle
 import subprocess
 import sys
 
@@ -62,6 +63,33 @@ def test_the_services_of_one_server_call_each_other(shell, rpc_serve):
 def test_a_constructor_may_run_before_the_block(shell):
     with testing.serve(Rates(), Bills()) as served:
         assert total(served) == 20
+
+
+def test_a_constructor_may_leave_the_client_to_a_function():
+    @dataclasses.dataclass
+    class Holder:
+        rates: Rates = dataclasses.field(default_factory=lambda: RpcClient().proxy(Rates))
+
+    holder = Holder()
+    with testing.serve(Rates()):
+        assert holder.rates.of("nut") == 2
+
+
+@pytest.fixture
+def rates():
+    return RpcClient().proxy(Rates)
+
+
+def test_a_fixture_may_come_before_rpc_serve(rates, rpc_serve):
+    rpc_serve(Rates())
+    assert rates.of("nut") == 2
+
+
+def test_a_pickled_client_of_a_test_never_reaches_the_cluster(real):
+    with testing.serve(Rates()):
+        pickled = pickle.dumps(RpcClient())
+    with pickle.loads(pickled) as client, pytest.raises(RpcError, match="no running test"):
+        client.proxy(Rates).of("nut")
 
 
 def test_a_missing_service_is_named_at_once_and_may_come_later(shell, rpc_serve):

@@ -11,7 +11,7 @@ import urllib.request
 import pytest
 
 from center.embed import CenterNode
-from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
+from libevrpc import ConfigError, RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.cli.main import main
 from libevrpc.config.credentials import write_secret
 from libevrpc.config.loading import load_settings
@@ -46,6 +46,7 @@ class Watched:
         self.taken = []
         settings = load_settings(ServerSettings, config="own.ini", arguments=arguments)
         self.file = RuleFile(settings, ("allow", "admins"), bool, self.taken.append)
+        self.file.start()
 
     def poll(self, times=2):
         for _ in range(times):
@@ -109,12 +110,21 @@ def test_a_file_is_read_as_people_save_it_and_after_a_change_of_folder(tmp_path,
     assert watched.poll() == [(("*=bob",), ())]
 
 
-def test_a_process_that_starts_later_begins_with_the_present_rules():
+def test_a_process_that_starts_later_never_begins_with_its_parents_rules():
     write("allow = *=ada")
     watched = Watched()
     write("allow = *=bob")
     watched.file.start()
     assert watched.poll(0) == [(("*=bob",), ())]
+    write("alow = *=bob")
+    with pytest.raises(ConfigError, match="unknown key"):
+        watched.file.start()
+
+
+def test_a_wrong_rule_at_the_start_has_its_line():
+    write("listen = 127.0.0.1:0", "allow = *=ada,bob")
+    with pytest.raises(ConfigError, match=r"own\.ini:5: allow: 'bob' is not one rule"):
+        RpcServer(config="own.ini")
 
 
 def test_an_argument_still_wins_over_the_file(caplog):

@@ -199,6 +199,11 @@ class Order(BaseModel):
     silent: int = 4
 
 
+def test_keys_that_json_lacks_do_not_fail_the_start():
+    hint = Annotated[dict[tuple[int, int], int], Field(min_length=1)]
+    assert example_request({"cells": hint}, {"cells": None}) == {"cells": {}}
+
+
 def test_it_has_the_declared_examples():
     assert offered(Order) == {
         "n": 12,

@@ -149,7 +149,7 @@ class Flow:
         return partner.name == member.name or is_renamed
 
     def _lacks_tag(self, member: Type, partner: Type, options: list[Type], in_union: bool) -> bool:
-        """Return True if a union may need a tag that is not sent. No description shows its need."""
+        """Return True if a tag is not sent that a discriminator, which is not described, needs."""
         own = self._sent_tags(member, in_union)
         tags = self._read_tags(partner)
         others = [self._read_tags(each) for each in options if each is not partner]

@@ -19,9 +19,6 @@ def partner_of(member: Type, sent: Members, read: Members, position: Position) -
     """Return the one of `read` that gets a member of `sent`; None: the values decide that."""
     record = plain_class(sent[0], member)
     written = sent_fields(record, position)
-    # Extra fields may have any key, but hardly one that marks another member of the same union.
-    others = (read_fields(plain_class(sent[0], each), position) for each in sent[1])
-    marking = {keys[0] for fields in others for field, keys in fields if field.required}
 
     def takers(service: Service, members: list[Type]) -> tuple[Service, dict[int, Type]]:
         """Return the members that may take the values, with only the fields that these reach."""
@@ -33,7 +30,7 @@ def partner_of(member: Type, sent: Members, read: Members, position: Position) -
                 continue
             reached = _reached(reader, written, position)
             absent = {field.name for field in reached.fields} - written.keys()
-            lacks_field = absent if record.extra != "allow" else absent & marking
+            lacks_field = absent and record.extra != "allow"  # An extra field may have any key.
             if (
                 reader.code
                 or each.code
@@ -44,7 +41,7 @@ def partner_of(member: Type, sent: Members, read: Members, position: Position) -
         return replace(service, classes=classes), kept
 
     (sender, own), (receiver, other) = takers(*sent), takers(*read)
-    if len(other) <= 1:  # Without any, its namesake shows what is wrong.
+    if len(other) <= 1:  # If none can take it, the member of the same name shows the reason.
         named = (each for each in read[1] if each.name == member.name)
         return read[1][min(other)] if other else next(named, None)
     pairs = list(zip(own.values(), other.values(), strict=False))

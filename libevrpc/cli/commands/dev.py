@@ -89,7 +89,6 @@ def run(given: argparse.Namespace) -> ExitStatus:
             host,
             keeps_port=settings.processes == 1,  # Several would need the next ports as well.
             docs_url=f"{'https' if has_tls else 'http'}://{{}}/docs" if has_docs else "",
-            settings_files=list(filter(None, (".env", given.config, config_in(os.environ)))),
         )
         for number, (each, label) in enumerate(zip(given.targets, labels, strict=True)):
             services.append(Service(each, label, launch, log, folder / f"imports-{number}"))

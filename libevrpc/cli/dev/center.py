@@ -10,7 +10,7 @@ from pathlib import Path
 
 from libevrpc import RpcClient
 from libevrpc.cli.children import Child
-from libevrpc.cli.dev.log import CENTER_LABEL, LabelledLog, LineReader
+from libevrpc.cli.dev.log import CENTER_LABEL, LabelledLog, read_lines
 from libevrpc.cli.dev.ports import free_port
 from libevrpc.cluster.clustermap import TEMPORARY_PREFIX
 from libevrpc.config.loading import INTERNAL, PREFIX
@@ -76,7 +76,7 @@ class TemporaryCenter:
         process = self._child.process
         assert process.stdout is not None
         assert process.stderr is not None
-        LineReader(process.stderr, partial(log.write, CENTER_LABEL))
+        read_lines(process.stderr, partial(log.write, CENTER_LABEL))
         with process.stdout:
             return str(process.stdout.readline(), errors="replace").strip()
 

@@ -17,7 +17,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-_SETTINGS_FILE = re.compile(r"\.env(\..*)?|.*\.(env|ini)")
+from libevrpc.config.inifile import READ_EVENT
+
+_ENV_FILE = re.compile(r"\.env(\..*)?|.*\.env")
 """Other files that a service opens may be its data, whose changes must not restart it."""
 
 
@@ -64,12 +66,12 @@ class ImportRecorder:
         self._record((each, None) for each in places if not os.path.exists(each))
 
     def record_settings_file(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Record a file of settings that the program opens; for `sys.addaudithook`."""
-        # The event has the path or descriptor, the mode and the flags (Python's "Audit events").
-        if event == "open" and isinstance(arguments[0], str | os.PathLike):
+        """Record an ini file of libevrpc or a .env file as it is opened; for `sys.addaudithook`."""
+        # The first argument of "open" is a path or a descriptor (Python's "Audit events table").
+        if event in ("open", READ_EVENT) and isinstance(arguments[0], str | os.PathLike):
             path = os.fsdecode(arguments[0])
-            if _SETTINGS_FILE.fullmatch(os.path.basename(path)):
-                self._record([(path, None)], is_own=bool(arguments[2] & (os.O_WRONLY | os.O_RDWR)))
+            if event == READ_EVENT or _ENV_FILE.fullmatch(os.path.basename(path)):
+                self._record([(path, None)])
 
     def record_loaded(self) -> None:
         """Record all modules, including those that a program has loaded from a path itself."""
@@ -77,9 +79,9 @@ class ImportRecorder:
         files = (vars(each).get("__file__") for each in modules)
         self._record((each, None) for each in files if isinstance(each, str))
 
-    def _record(self, files: Iterable[tuple[str, str | None]], is_own: bool = False) -> None:
-        """Append a line for each source file and its bytecode; `is_own`: the service writes it."""
-        rows = ([os.path.abspath(each), stamp_of(each), cached, is_own] for each, cached in files)
+    def _record(self, files: Iterable[tuple[str, str | None]]) -> None:
+        """Append a line for each source file and its bytecode."""
+        rows = ([os.path.abspath(each), stamp_of(each), cached] for each, cached in files)
         lines = (f"{json.dumps(each)}\n" for each in rows)
         # The processes of a server share the file, so their lines go in one unbuffered write.
         with contextlib.suppress(OSError), open(self._path, "ab", buffering=0) as record:
@@ -99,12 +101,9 @@ class ImportedFiles:
     Args:
         record: the file that its `ImportRecorder` writes.
         folders: where its own module may lie.
-        always: further files to watch.
     """
 
-    def __init__(self, record: Path, folders: Iterable[str], always: Iterable[str] = ()) -> None:
-        self._always = list(map(os.path.abspath, always))
-        self._written: set[str] = set()  # A restart for these would lead to the next one.
+    def __init__(self, record: Path, folders: Iterable[str]) -> None:
         self.record = record
         self._read_bytes = 0
         self._stamps: dict[str, str] = {}
@@ -119,16 +118,14 @@ class ImportedFiles:
                 os.unlink(self._bytecode[path])
         self.record.write_bytes(b"")
         self._read_bytes = 0
-        self._stamps = {path: stamp_of(path) for path in self._always}
+        # A library does not open a .env that is missing, so no service would record that one.
+        self._stamps = {os.path.abspath(".env"): stamp_of(".env")}
         self._modules = {folder: _modules_in(folder) for folder in self._modules}
 
     def changed(self, stamp: Callable[[str], str]) -> list[str]:
         """Return the files whose stamps are no longer those of their import."""
         self._read_new_lines()
-        paths = [path for path, imported in self._stamps.items() if stamp(path) != imported]
-        if paths:  # The service records a write before it makes it.
-            self._read_new_lines()
-        return [each for each in paths if each not in self._written]
+        return [path for path, imported in self._stamps.items() if stamp(path) != imported]
 
     def added(self) -> list[str]:
         """Return the modules that have appeared beside its files since the start."""
@@ -147,10 +144,8 @@ class ImportedFiles:
                 with contextlib.suppress(ValueError):  # A killed process may have cut a line off.
                     self._add(*json.loads(line))
 
-    def _add(self, path: str, stamp: str, bytecode: str | None, is_own: bool) -> None:
+    def _add(self, path: str, stamp: str, bytecode: str | None) -> None:
         self._stamps.setdefault(path, stamp)
-        if is_own:
-            self._written.add(path)
         if bytecode and bytecode != path:
             self._bytecode[path] = bytecode
         if stamp and (folder := os.path.dirname(path)) not in self._modules:

@@ -72,48 +72,29 @@ class LabelledLog:
                 print(text, end="", file=sys.stderr, flush=True)
 
 
-class LineReader:
-    """Passes on each line of a pipe from a thread of its own, and closes the pipe at its end.
+def read_lines(pipe: IO[bytes], on_line: Callable[[str, bool], object]) -> threading.Thread:
+    """Start a thread that passes on each line of a pipe, and closes the pipe at its end.
 
-    Args:
-        on_text: gets a line, or a part of one, and whether the line ends with it.
+    A text that ends with a space may be a prompt such as "(Pdb) ", so it does not wait for the end
+    of its line. The second argument of `on_line` is then False.
     """
 
-    def __init__(self, pipe: IO[bytes], on_text: Callable[[str, bool], object]) -> None:
-        self._on_text = on_text
-        self._lock = threading.Lock()
-        self._unfinished = b""
-        self._has_waited = False
-        self.thread = threading.Thread(
-            target=self._read, args=(pipe,), name="libevrpc-output", daemon=True
-        )
-        self.thread.start()
+    def pass_on(line: bytes, ends: bool) -> None:
+        on_line(line.decode(errors="backslashreplace").rstrip("\r"), ends)
 
-    def _read(self, pipe: IO[bytes]) -> None:
+    def read() -> None:
+        rest = b""
         with pipe:
             while data := os.read(pipe.fileno(), _LINE_BYTES_MAX):
-                with self._lock:
-                    *lines, self._unfinished = (self._unfinished + data).split(b"\n")
-                    self._has_waited = False
-                    for line in lines:
-                        self._on_text(_text_of(line), True)
-                    if len(self._unfinished) >= _LINE_BYTES_MAX:
-                        self._pass_unfinished(True)
-        with self._lock:
-            self._pass_unfinished(True)
+                *lines, rest = (rest + data).split(b"\n")
+                for line in lines:
+                    pass_on(line, True)
+                if rest.endswith(b" ") or len(rest) >= _LINE_BYTES_MAX:
+                    pass_on(rest, False)
+                    rest = b""
+        if rest:
+            pass_on(rest, True)
 
-    def show_prompt(self) -> None:
-        """Pass on an unfinished line that has not grown since the last call, such as "(Pdb) "."""
-        with self._lock:
-            if self._has_waited:
-                self._pass_unfinished(False)
-            self._has_waited = True
-
-    def _pass_unfinished(self, ends: bool) -> None:
-        if self._unfinished:
-            self._on_text(_text_of(self._unfinished), ends)
-            self._unfinished = b""
-
-
-def _text_of(line: bytes) -> str:
-    return line.decode(errors="backslashreplace").rstrip("\r")
+    thread = threading.Thread(target=read, name="libevrpc-output", daemon=True)
+    thread.start()
+    return thread

@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +17,7 @@ import psutil
 from libevrpc.cli.children import Child
 from libevrpc.cli.commands.serve import IMPORTS_FILE, RELOADER_FD
 from libevrpc.cli.dev.imports import ImportedFiles
-from libevrpc.cli.dev.log import OWN_LABEL, LabelledLog, LineReader
+from libevrpc.cli.dev.log import OWN_LABEL, LabelledLog, read_lines
 from libevrpc.cli.dev.ports import free_port
 from libevrpc.cli.loading import split_target
 from libevrpc.clock import monotonic_s
@@ -38,7 +39,6 @@ class Launch:
         host: where a service listens, on any free port.
         keeps_port: a restarted service tries its earlier port, so that its pages stay open.
         docs_url: the page `/docs`, with `{}` for the address; empty if there is none.
-        settings_files: are watched even if a service has not read them, or they do not exist.
     """
 
     flags: Sequence[str]
@@ -46,7 +46,6 @@ class Launch:
     host: str
     keeps_port: bool
     docs_url: str
-    settings_files: Sequence[str]
 
 
 class Service:
@@ -64,13 +63,13 @@ class Service:
         self.is_listening = False
         self.last_line = ""
         folder = os.path.dirname(os.path.abspath(split_target(target)[0]))
-        self.files = ImportedFiles(record, {os.getcwd(), folder}, launch.settings_files)
+        self.files = ImportedFiles(record, {os.getcwd(), folder})
         self._target = target
         self._launch = launch
         self._log = log
         self._port = 0
         self._child: Child | None = None
-        self._reader: LineReader | None = None
+        self._reader: threading.Thread | None = None
         self._descendants: set[psutil.Process] = set()
         self._search_at_s = 0.0
 
@@ -97,7 +96,7 @@ class Service:
             stderr=subprocess.STDOUT,
         )
         assert self._child.process.stdout is not None
-        self._reader = LineReader(self._child.process.stdout, self._on_line)
+        self._reader = read_lines(self._child.process.stdout, self._on_line)
 
     def _on_line(self, line: str, ends: bool) -> None:
         self.last_line = line
@@ -107,11 +106,6 @@ class Service:
             if self._port and self._launch.docs_url:
                 line += f"; try it at {self._launch.docs_url.format(line.split()[-1])}"
         self._log.write(self.label, line, ends)
-
-    def show_prompt(self) -> None:
-        """Show a line whose end has not come since the last call."""
-        if self._reader is not None:
-            self._reader.show_prompt()
 
     def take_status(self) -> int | None:
         """Return the exit status of a process that has ended by itself, once."""
@@ -151,7 +145,7 @@ class Service:
         while self._descendants:
             with contextlib.suppress(psutil.Error):
                 self._descendants.pop().kill()
-        self._reader.thread.join(_LAST_LINES_S)
+        self._reader.join(_LAST_LINES_S)
 
 
 def stop_all(services: Sequence[Service], timeout_s: float) -> None:

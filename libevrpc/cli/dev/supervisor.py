@@ -71,7 +71,6 @@ class Supervisor:
                 self._log.release()
                 raise EvrpcError("the center has ended")
             for each in self._services:
-                each.show_prompt()
                 # Ctrl-C reaches the services too.
                 if (status := each.take_status()) is not None and not signals.received:
                     self._on_end(each, status)

@@ -16,7 +16,7 @@ from libevrpc.encoding.typed.libraries import MAPS, is_for_pydantic
 from libevrpc.encoding.typed.other_types import Plain, is_field_info, is_secret, pydantic_fields
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 
-Facts = dict[str, Any]
+Declared = dict[str, Any]
 """What is declared for a value. Pydantic, annotated_types and msgspec agree on the names."""
 _LIMITS = {"gt": ">", "ge": "≥", "lt": "<", "le": "≤", "multiple_of": "multiple of"}
 _LIMITS |= {"min_length": "length ≥", "max_length": "length ≤", "pattern": "matches"}
@@ -24,9 +24,9 @@ _LIMITS |= {"max_digits": "digits ≤", "decimal_places": "places ≤", "uuid_ve
 _NAMES = (*_LIMITS, "description", "tz", "allowed_schemes", "validation_alias")
 
 
-def facts_in(marks: Iterable[Any]) -> Facts:
+def facts_in(marks: Iterable[Any]) -> Declared:
     """Return what these marks declare. A later mark overrides an earlier one."""
-    facts: Facts = {}
+    facts: Declared = {}
     for mark in marks:
         if (is_meta := isinstance(mark, msgspec.Meta)) or is_for_pydantic(mark):
             facts |= facts_in(mark.metadata if is_field_info(mark) else ())
@@ -63,13 +63,13 @@ def _hides(value: object) -> bool:
 
 
 @lru_cache(maxsize=KEPT_MAX)
-def facts_of(record: Record, field: Field) -> Facts:
+def facts_of(record: Record, field: Field) -> Declared:
     """Return what is declared for a field as a whole. The caller must not change it."""
     info = pydantic_fields(record.kind)[field.name] if record.is_pydantic else field.default
     return facts_around(field.hint) | facts_in([info] if is_field_info(info) else [])
 
 
-def facts_around(hint: Hint) -> Facts:
+def facts_around(hint: Hint) -> Declared:
     """Return what is declared in the `Annotated` around a type, also within `| None`."""
     if (inner := one_layer_less(hint)) is not hint:
         return facts_around(inner) | facts_in(marks_of(hint))
@@ -77,7 +77,7 @@ def facts_around(hint: Hint) -> Facts:
     return facts_around(members[0]) if origin_of(hint) in UNIONS and len(members) == 1 else {}
 
 
-def limits_of(hint: Hint, facts: Facts, aliases: tuple[Hint, ...] = ()) -> Iterator[str]:
+def limits_of(hint: Hint, facts: Declared, aliases: tuple[Hint, ...] = ()) -> Iterator[str]:
     """Yield the limits of a value in words, and then those of its members, keys or items."""
     yield from (f"{words} {facts[name]}" for name, words in _LIMITS.items() if name in facts)
     kind = origin_of(hint)

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from libevrpc.encoding.hints import UNIONS, Hint, bare, is_alias, one_layer_less, origin_of
 from libevrpc.encoding.typed.contents import put
-from libevrpc.encoding.typed.declared import Facts, examples_in, facts_around, facts_in, facts_of
+from libevrpc.encoding.typed.declared import Declared, examples_in, facts_around, facts_in, facts_of
 from libevrpc.encoding.typed.definitions import hidden_fields
 from libevrpc.encoding.typed.other_types import BYTES, JSON_SCALARS, Plain, is_array, is_model
 from libevrpc.encoding.typed.own_types import conversion_of
@@ -49,7 +49,7 @@ class _Spot(NamedTuple):
     """Where in a request a value stands."""
 
     within: tuple[Hint, ...] = ()  # the classes and aliases around it
-    room: int = _LENGTH_MAX  # the most items or characters that it may have
+    length_max: int = _LENGTH_MAX  # the most items or characters that it may have
     variant: int = 0  # its index among values that must differ, as those of a set
 
 
@@ -58,7 +58,7 @@ def example_request(hints: Mapping[str, Hint], defaults: Mapping[str, object]) -
     return {name: _example(hint, {}, _Spot(), defaults[name]) for name, hint in hints.items()}
 
 
-def _example(hint: Hint, outer: Facts, spot: _Spot, default: object = None) -> Plain:
+def _example(hint: Hint, outer: Declared, spot: _Spot, default: object = None) -> Plain:
     """Return a value of a type. `outer` is what was declared further out."""
     facts = facts_around(hint) | outer
     if examples := facts.get("examples", [])[spot.variant :]:
@@ -94,7 +94,7 @@ def _example(hint: Hint, outer: Facts, spot: _Spot, default: object = None) -> P
     return None if kind in (NoneType, Any, object) else _text(kind, facts, spot)
 
 
-def _is_usable(default: Any, facts: Facts) -> bool:
+def _is_usable(default: Any, facts: Declared) -> bool:
     """Return True for a plain default that may be sent. An unsent one is never validated."""
     if type(default) is str:
         return bool(default) or not facts.keys() & {"pattern", "min_length"}
@@ -102,7 +102,7 @@ def _is_usable(default: Any, facts: Facts) -> bool:
     return number is not None and _fits(number, facts)
 
 
-def _fits(number: Fraction, facts: Facts) -> bool:
+def _fits(number: Fraction, facts: Declared) -> bool:
     bounds = ((test, _exact(facts.get(name))) for name, test in _BOUNDS.items())
     return all(bound is None or test(number, bound) for test, bound in bounds)
 
@@ -115,10 +115,12 @@ def _exact(number: Any) -> Fraction | None:
     return Fraction(number) if is_finite else None
 
 
-def _length(facts: Facts, spot: _Spot, usual: int = 0) -> int:
-    """Return the length nearest to the usual one that the limits and the room allow."""
+def _length(facts: Declared, spot: _Spot, usual: int = 0) -> int:
+    """Return the length nearest to the usual one that the limits allow."""
     least: int = facts.get("min_length", 0)
-    return min(max(usual, least if least <= spot.room else 0), int(facts.get("max_length", 1e9)))
+    return min(
+        max(usual, least if least <= spot.length_max else 0), int(facts.get("max_length", 1e9))
+    )
 
 
 def _member(members: tuple[Hint, ...], spot: _Spot) -> Hint:
@@ -156,7 +158,7 @@ def _object(record: Record, spot: _Spot) -> Plain:
     return list(values.values()) if record.is_array else values
 
 
-def _container(kind: type, arguments: tuple[Hint, ...], facts: Facts, spot: _Spot) -> Plain:
+def _container(kind: type, arguments: tuple[Hint, ...], facts: Declared, spot: _Spot) -> Plain:
     if kind is tuple and ... not in arguments:
         return [_example(each, {}, spot) for each in arguments]
     is_map = issubclass(kind, Mapping)
@@ -164,14 +166,16 @@ def _container(kind: type, arguments: tuple[Hint, ...], facts: Facts, spot: _Spo
         facts, spot, int(not is_map and any(arguments) and len(spot.within) < _DEPTH_MAX)
     )
     first, second, *_ = *arguments, str, int
-    spot = spot._replace(room=spot.room // (count or 1))
+    spot = spot._replace(length_max=spot.length_max // (count or 1))
     if not issubclass(kind, Mapping | Set):
         return [_example(first, {}, spot)] * count if count else []
     keys = [_example(first, {}, spot._replace(variant=index)) for index in range(count)]
-    return {key: _example(second, {}, spot) for key in keys} if is_map else keys
+    if is_map:  # JSON has no other keys.
+        return {key: _example(second, {}, spot) for key in keys if type(key) in JSON_SCALARS}
+    return keys
 
 
-def _number(kind: type, facts: Facts, variant: int) -> Plain:
+def _number(kind: type, facts: Declared, variant: int) -> Plain:
     """Return zero if that is allowed, and else a number near a bound or between the bounds."""
     bounds = [each for name in _BOUNDS if (each := _exact(facts.get(name))) is not None]
     step = _exact(facts.get("multiple_of")) or Fraction(1)
@@ -184,7 +188,7 @@ def _number(kind: type, facts: Facts, variant: int) -> Plain:
     return str(Decimal(number.numerator) / number.denominator) if kind is Decimal else kind(number)
 
 
-def _text(kind: type, facts: Facts, spot: _Spot) -> str:
+def _text(kind: type, facts: Declared, spot: _Spot) -> str:
     """Return a value that is sent as text, as are most types that only Pydantic knows."""
     text = str(spot.variant or "")
     if kind is UUID:
@@ -200,7 +204,7 @@ def _text(kind: type, facts: Facts, spot: _Spot) -> str:
     if "pattern" in facts:
         text = "a"  # It suits most patterns that Python cannot read, such as \p{L}+.
         with contextlib.suppress(ValueError):
-            text = text_matching(facts["pattern"], length, spot.room, spot.variant)
+            text = text_matching(facts["pattern"], length, spot.length_max, spot.variant)
     text = text.ljust(length, "a")
     is_base64 = kind in BYTES and not any(map(is_model, spot.within))
     return base64.b64encode(text.encode()).decode() if is_base64 else text

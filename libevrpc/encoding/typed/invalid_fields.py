@@ -30,10 +30,11 @@ FIELDS_KEY = "invalid-fields"
 CUT_KEY = "invalid-fields-cut"
 LIST_BYTES_MAX = 4096
 """gRPC's peers may refuse trailers above 8 KiB (PROTOCOL-HTTP2), and the text is among them."""
-MESSAGE_BYTES_MAX = 256 * 1024
-PARTS_MAX = 5000
-DEPTH_MAX = 16
-"""These three keep the search below about 50 ms, since any caller can cause it."""
+READ_BYTES_MAX = 256 * 1024
+"""Any caller can cause a search, so it ends when it has read this much. Each level reads anew."""
+_PART_BYTES = 64
+"""Each part and each problem counts as so many further bytes."""
+_DEPTH_MAX = 16
 
 _reader_of = lru_cache(KEPT_MAX)(Reader)
 
@@ -49,16 +50,18 @@ class Search:
         self._first = first
         self._how = Reading(False, is_json)
         self._decode = msgspec.json.decode if is_json else msgspec.msgpack.decode
-        self._parts_left = PARTS_MAX
+        self._bytes_left = READ_BYTES_MAX
         self._is_cut = False
 
     def details(self, form: Form, message: Any, name: str, prefix: str) -> dict[str, str]:
         """Return the details of the error. In each path, `name` replaces the `prefix`."""
-        self._is_cut = len(message) > MESSAGE_BYTES_MAX
+        self._is_cut = len(message) > READ_BYTES_MAX
         found = [] if self._is_cut else list(self._in_parts(form, message, ()))
+        if all(each.problem != self._first.problem for each in found):
+            found.insert(0, self._first)  # It may concern a container or a key, and not a part.
         entries: list[str] = []
         room = LIST_BYTES_MAX - 1
-        for error in found or [self._first]:
+        for error in found:
             self._is_cut |= error.is_cut
             for path, problem in error.all_problems():
                 field = (name + path.removeprefix(prefix)).removeprefix(".")
@@ -78,14 +81,14 @@ class Search:
         except (ValueError, RecursionError):  # It is no container of the annotated kind.
             return
         for key, part, value in parts:
-            self._parts_left -= 1
-            if self._parts_left < 0 or len(place) >= DEPTH_MAX:
+            self._bytes_left -= len(value) + _PART_BYTES
+            if self._bytes_left < 0 or len(place) >= _DEPTH_MAX:
                 self._is_cut = True
                 return
             if part is None:
                 yield UnfitError(value).within(*place, key)
             elif error := self._error_of(part, value, (*place, key)):
-                self._parts_left -= len(error.listed)
+                self._bytes_left -= len(error.listed) * _PART_BYTES
                 yield from list(self._in_parts(part, value, (*place, key))) or [error]
 
     def _error_of(self, form: Form, message: Any, place: tuple[object, ...]) -> UnfitError | None:
@@ -101,7 +104,7 @@ class Search:
         return None
 
     def _split(self, form: Form, message: Any) -> Iterator[tuple[object, Form | None, Any]]:
-        """Yield the key, the form and the bytes of each part; without a form, its problem."""
+        """Yield key, form and bytes of each part, or key, None and problem of a wrong key."""
         if isinstance(form, UnionForm):
             members = [each for each in form.parts if type(None) not in each.classes]
             form = members[0] if len(members) == 1 else form
@@ -114,11 +117,11 @@ class Search:
                     yield field.key, None, MISSING
             for key in given if form.record.forbids_unknown else ():
                 if key not in form.record.tag_map():
-                    yield key, None, "there is no such field"
+                    yield key, None, f"Object contains unknown field `{key}`"  # as msgspec words it
         elif isinstance(form, MapForm):
             for key, value in self._decode(message, type=dict[Any, msgspec.Raw]).items():
                 yield key, form.parts[1], value
         elif isinstance(form, ArrayForm):
-            items = self._decode(message, type=list[msgspec.Raw])[: PARTS_MAX + 1]
+            items = self._decode(message, type=list[msgspec.Raw])[: READ_BYTES_MAX // _PART_BYTES]
             parts = form.parts if isinstance(form, TupleForm) else form.parts * len(items)
             yield from zip(range(len(items)), parts, items, strict=True)

@@ -17,7 +17,7 @@ import grpc
 
 from libevrpc.aliases import also_named
 from libevrpc.compat import Rule
-from libevrpc.config.loading import WithoutAgent, load_settings
+from libevrpc.config.loading import Untraced, load_settings
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.grpc.options import Options
@@ -87,7 +87,7 @@ class Host(RpcServer):
         self._receive_bytes_max = calls.receive_bytes_max
         # OpenTelemetry's instrumentation of grpcio wraps the factory, and makes the spans itself.
         is_traced = is_installed and "opentelemetry.instrumentation.grpc" in sys.modules
-        own = WithoutAgent(ours) if is_traced else ours
+        own = Untraced(ours) if is_traced else ours
         super().__init__(interceptors=own, **beneath(defaults, outside, settings))
         self.parts = parts_of(self)
         if is_installed:  # the log of a program that knows nothing of libevrpc stays as it is

@@ -16,7 +16,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 from libevrpc.call.contract import MethodContract
 from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.proto_schema import ProtoSchema, files_of
-from libevrpc.encoding.typed.declared import Facts, facts_around, facts_of, limits_of
+from libevrpc.encoding.typed.declared import Declared, facts_around, facts_of, limits_of
 from libevrpc.encoding.typed.places import records_in
 from libevrpc.encoding.typed.records import KEPT_MAX, Record
 from libevrpc.protocols.http.frame import Frame
@@ -104,7 +104,7 @@ def _rows_of_class(record: Record) -> _Rows:
     return _rows((f"{name}.{each.key}", each.hint, facts_of(record, each)) for each in fields)
 
 
-def _rows(values: Iterable[tuple[str, Hint, Facts]]) -> _Rows:
+def _rows(values: Iterable[tuple[str, Hint, Declared]]) -> _Rows:
     rows = (
         (name, "\n".join(dict.fromkeys(limits_of(hint, facts))), str(facts.get("description", "")))
         for name, hint, facts in values

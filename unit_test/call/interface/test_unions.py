@@ -40,7 +40,7 @@ def passes(source: str) -> bool:
         ("A | B | dict[str, int]", f"x: int; {ALIASED}", "y: int"),
         ("list[A] | list[B]", f"x: int; {ALIASED}", "y: int"),
         ("<<A | B ~ B | A>>", "x: int", "y: int"),
-        ("A | B", f"x: int{OPEN}<< ~ ; z: int = 0>>", f"y: int{OPEN}<< ~ ; z: int = 0>>"),
+        ("A | B", f"x: int{OPEN}; {ALIASED}", f"y: int{OPEN}"),
         ("<<A | B ~ B | A>>", f"x: int; y: int = 0{CLOSED}", f"z: int; y: int = 0{CLOSED}"),
         ("<<A | B ~ B | A>>", "x: Literal[1]; y: Literal[1] = 1", "x: Literal[2]; y: Literal[1]"),
     ],
@@ -80,6 +80,7 @@ FILLS += "\n    def _fill(cls, data): return {'y': 0} | data"
         ("B | A", "unit_price: int", f"{ALIASED}{BY_NAME}", "A(unit_price=1)"),
         ("<<A | B ~ B>>", "x: int", "x: int | str", "A(x=1)"),
         ("<< ~ B | >>A", f"x: int{OPEN}", "x: int; y: int; z: int", "A(x=1, y=2, z=3)"),
+        ("<<A | B ~ B | A>>", f"x: int{OPEN}", "y: int", "A(x=1, y=2)"),
         ("<< ~ B | >>A", "x: int", f"\n    x: int{FILLS}", "A(x=1)"),
         (
             "<<A ~ Annotated[A | B, Field(discriminator='kind')]>>",
