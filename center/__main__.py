@@ -130,7 +130,8 @@ def run(given: argparse.Namespace) -> int:
     logging.basicConfig(level=config.settings.log_level.upper(), handlers=[LogQueue()])
     for warning in config.warnings:
         log.warning("%s", warning)
-    runner = config.runner(wakeup().wake, pause, given.prefix_of_id)
+    runner = config.runner(wakeup().wake, pause)
+    runner.prefix_cluster_id(given.prefix_of_id)
     runner.start()
     if gil.was_turned_on():
         log.warning(gil.TURNED_ON)

@@ -246,7 +246,6 @@ class Runner:
         new_cluster: vote although the disk is empty.
         on_end: called once on the node's thread when it ends, for whatever reason.
         probes: the port of `probe_listen`, which `stop` closes.
-        id_prefix: see `Node`.
 
     Raises:
         ConfigError: wrong id, folder or address.
@@ -262,7 +261,6 @@ class Runner:
         new_cluster: bool = False,
         on_end: Callable[[], object] | None = None,
         probes: ProbePort | None = None,
-        id_prefix: str = "",
     ) -> None:
         self._id = center_id
         self._me = centers.center(center_id)
@@ -291,7 +289,7 @@ class Runner:
             self._store = Store(data_dir, center_id)
         try:
             with settings.located("data_dir"):
-                self._node = self._make_node(data_dir, new_cluster, id_prefix)
+                self._node = self._make_node(data_dir, new_cluster)
             self._polls = LongPolls(self.snapshot, settings.clients_max)
             self._xds = self._make_xds() if settings.xds else None
             self._server = self._make_server()
@@ -309,6 +307,10 @@ class Runner:
         self._dials = Dials(self._mailbox.put)
         self._main = threading.Thread(target=self._run, name="center-main", daemon=True)
 
+    def prefix_cluster_id(self, prefix: str) -> None:
+        """See `Node.prefix_cluster_id`. Before `start`."""
+        self._node.prefix_cluster_id(prefix)
+
     def _make_overview(self) -> Overview:
         return Overview(
             self.snapshot,
@@ -319,7 +321,7 @@ class Runner:
             planner=lambda: self._planner(),
         )
 
-    def _make_node(self, data_dir: Path, new_cluster: bool, id_prefix: str) -> Node:
+    def _make_node(self, data_dir: Path, new_cluster: bool) -> Node:
         loaded = self._store.load()
         if loaded.damaged:
             log.warning("the stored record is damaged and not used: %s", loaded.damaged)
@@ -343,7 +345,6 @@ class Runner:
             timing=timing_of(settings),
             damaged=bool(loaded.damaged),
             new_cluster=new_cluster,
-            id_prefix=id_prefix,
         )
 
     def _make_planner(self) -> SlotPlanner:

@@ -45,10 +45,7 @@ class CenterConfig:
         return (*self.centers.warnings(), *xds_warnings(self.settings), *check_rules(self.settings))
 
     def runner(
-        self,
-        on_end: Callable[[], object] | None = None,
-        pause: Pause | None = None,
-        id_prefix: str = "",
+        self, on_end: Callable[[], object] | None = None, pause: Pause | None = None
     ) -> Runner:
         """Create the center, once its name is in DNS; see `Runner`.
 
@@ -71,7 +68,6 @@ class CenterConfig:
                     new_cluster=self.new_cluster,
                     on_end=on_end,
                     probes=probes,
-                    id_prefix=id_prefix,
                 )
         except BaseException:
             if probes is not None:

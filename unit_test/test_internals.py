@@ -137,6 +137,11 @@ def test_hooks_of_agents(name, monkeypatch):
     assert len(private.hooked_internals()) == 1
 
 
+def test_hooks_of_an_instrumentor():
+    module = pytest.importorskip("opentelemetry.instrumentation.instrumentor")
+    assert {"_instrument", "_uninstrument"} <= vars(module.BaseInstrumentor).keys()
+
+
 def test_protocol_mark():
     class Declared(Protocol):
         pass

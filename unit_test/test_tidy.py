@@ -43,6 +43,8 @@ BANNED_MODULES = {
 }
 BANNED_MODULES_ALLOWED = {
     ("pickle", "unit_test/client/test_copies.py"),  # programs may pickle what they get from us
+    ("pickle", "unit_test/client/test_under_test.py"),
+    ("pickle", "unit_test/interop/test_instrumentation.py"),
 }
 
 STRUCT_USERS: dict[str, str] = {

@@ -93,7 +93,6 @@ class Node:
         timing: Timing | None = None,
         damaged: bool = False,
         new_cluster: bool = False,
-        id_prefix: str = "",
     ) -> None:
         """Create a node; feed it a `Tick` to start it.
 
@@ -109,7 +108,6 @@ class Node:
             damaged: the stored record is unreadable: the center does not vote before it has stored
                 the map of an established leader.
             new_cluster: vote although the disk is empty, since the cluster has never run.
-            id_prefix: begins the name of a new cluster.
 
         Raises:
             ValueError: `me` is not in the list.
@@ -134,7 +132,6 @@ class Node:
             incarnation,
             now_s,
         )
-        self._role.id_prefix = id_prefix
         self._message_handler = MessageHandler(self._role)
         self._diagnosis = Diagnosis(self._role)
         self._reports = self._role.reports
@@ -143,6 +140,10 @@ class Node:
         self._started = False
         self._now_s = self._deadline_s = self._lagged_s = now_s
         self._lag_s = 0.0  # the longest one within PATIENCE_MAX_S
+
+    def prefix_cluster_id(self, prefix: str) -> None:
+        """Let the id begin with a text, if this center founds a new cluster."""
+        self._role.id_prefix = prefix
 
     @property
     def incarnation(self) -> int:

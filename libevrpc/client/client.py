@@ -147,7 +147,8 @@ class ClientBase:
         ssl_context: ssl.SSLContext | None = None,
         **settings: Unpack[ClientArguments],
     ) -> None:
-        self._chain = Chain(with_automatic(interceptors))
+        is_channel = self._client_profile_.like_grpcio  # It runs only grpcio's interceptors.
+        self._chain = Chain(interceptors if is_channel else with_automatic(interceptors))
         self._ssl_context = ssl_context
         self._balancer_class = _own_balancer(balancer)
         given = {

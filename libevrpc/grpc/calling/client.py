@@ -21,7 +21,6 @@ from libevrpc.client.router import Router
 from libevrpc.config import rules
 from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.derived import tls_mode
-from libevrpc.config.loading import Untraced
 from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.grpc.calling.credentials import (
@@ -132,7 +131,6 @@ class ChannelClient(ClientBase):
             proxy_of=read.proxy,
             both_loopbacks=is_installed,
         )
-        settings.setdefault("interceptors", Untraced())  # A channel runs only grpcio's.
         super().__init__(target, **settings)
         self.target = parse_target(target)
         if credentials is not None and credentials.local:

@@ -41,6 +41,15 @@ def test_with_the_option_new_cluster_a_quorum_is_enough() -> None:
     pump.run_until(lambda: len(pump.leaders()) == 1, 1.0)
 
 
+def test_the_id_of_a_new_cluster_can_have_a_prefix() -> None:
+    pump = Pump(3)
+    pump.start()
+    for each in pump.voters.ids:
+        pump.node(each).prefix_cluster_id("dev-")
+    pump.settle()
+    assert pump.map_of(1).cluster_id.startswith("dev-")
+
+
 def test_a_center_with_an_emptied_disk_does_not_vote() -> None:
     pump = started(3)
     leader = pump.leader()
