@@ -29,6 +29,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "libevrpc.core.gob": (),
     "libevrpc.grpc": (),
     "libevrpc.grpc.aio": (),
+    "libevrpc.instrumentation": (),
     "libevrpc.interceptors": (),
     "libevrpc.lars": (),
     "libevrpc.logqueue": (),
