@@ -26,7 +26,10 @@ from libevrpc.gen.internal_pb2 import DescribeResponse
 if TYPE_CHECKING:
     from libevrpc.server.services.offers import DeclaredKeys, Offer
 
-SIDE = "MODULE[:NAME], FILE.py[:NAME], a target such as HOST:PORT, or a file of `describe --json`"
+SIDE = (
+    "MODULE:NAME, FILE.py:NAME, a whole MODULE or FILE.py, a target such as HOST:PORT, or a file of"
+    " `describe --json`"
+)
 _NOT_SEARCHED = re.compile(r"__main__|conftest|tests?|test_.*")
 """These parts of a package are not searched: they run a program, or have fakes of services."""
 _DECORATOR = r"@(\w+\.)*service\b|\bimport service\b|libevrpc\.service\b"
