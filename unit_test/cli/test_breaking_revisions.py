@@ -14,6 +14,7 @@ import pytest
 import libevrpc
 from libevrpc.cli.commands import breaking
 from libevrpc.errors import UsageError
+from unit_test.support.parallel import tracing
 from unit_test.support.versions import sources_of
 
 pytestmark = [
@@ -70,6 +71,8 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         monkeypatch.delenv(name)
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
     monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path))
+    for name, value in tracing("libevrpc/cli", ends_abruptly=True).items():
+        monkeypatch.setenv(name, value)
     set_path(monkeypatch)
     git("init", "--initial-branch=main", str(tmp_path / "my shop"))
     monkeypatch.chdir(tmp_path / "my shop")

@@ -43,15 +43,17 @@ PATIENT_S = 240
 """Longest that a slow test may take: a hanging one ends, and one on a busy machine does not."""
 
 
-def tracing(*folders: str) -> dict[str, str]:
+def tracing(*folders: str, ends_abruptly: bool = False) -> dict[str, str]:
     """Return the variables by which a run with coverage also measures `folders` in a program.
 
     Coverage parses each measured module, so measuring all would double the time of a short program.
+    A program that `ends_abruptly`, by `os._exit`, would otherwise not save its data.
     """
     if _TRACED_WITH is None:
         return {}
     config = CoverageConfig.deserialize(_TRACED_WITH)
     config.source = [str(ROOT / each) for each in folders]
+    config.patch = [*config.patch, *["_exit"] * ends_abruptly]
     return {TRACED: config.serialize()}
 
 
