@@ -13,6 +13,10 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+
+# This import ignores warnings. OpenTelemetry up to 0.48b0 causes one, by using pkg_resources.
+pytest.importorskip("opentelemetry.instrumentation.instrumentor")
+
 from launch.process import HOST, wait_until
 from opentelemetry.instrumentation.utils import suppress_instrumentation
 from opentelemetry.sdk.trace import TracerProvider
