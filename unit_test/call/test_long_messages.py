@@ -7,7 +7,7 @@ import pytest
 from libevrpc import RpcClient
 from libevrpc.call import binding
 from libevrpc.call.binding import Binding
-from libevrpc.net.pieces import Pieces
+from libevrpc.net.pieces import LONG_BYTES
 from libevrpc.net.transport import Transport
 from unit_test.support.rpc import WAIT_S
 
@@ -33,7 +33,7 @@ def race(monkeypatch):
     results = []
     act, together, sent = Binding.act, threading.Barrier(3), threading.Event()
     left = threading.Barrier(3, sent.set)
-    on_writable, send_behind = Transport.on_writable, Transport.send_behind
+    on_writable, send = Transport.on_writable, Transport.send
 
     def racing(self, step, *arguments, **options):
         on_worker = "work" in threading.current_thread().name and not sent.is_set()
@@ -47,12 +47,13 @@ def race(monkeypatch):
             left.wait(WAIT_S)
 
     def queue_all(self, data, *more):  # else the reading client lets the kernel take any amount
-        if isinstance(data, Pieces) and not (sent.is_set() or self.unsent_bytes):
+        if len(data) < LONG_BYTES or sent.is_set() or self.unsent_bytes:
+            return send(self, data, *more)
+        with self.send_lock:
             return self.send_later(bytes(data), 0, None)
-        return send_behind(self, data, *more)
 
     monkeypatch.setattr(Binding, "act", racing)
-    monkeypatch.setattr(Transport, "send_behind", queue_all)
+    monkeypatch.setattr(Transport, "send", queue_all)
     monkeypatch.setattr(Transport, "on_writable", lambda self: sent.is_set() and on_writable(self))
     monkeypatch.setattr(binding, "SPARE_BYTES", 4096)
     return results
