@@ -93,6 +93,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for name in EARLY_LOGGERS:
             logging.getLogger(name).addHandler(logging.lastResort)
     replace_unencodable()
+    _trace_children_too()
     try:
         result = _run(words, as_json="--json" in words)
         sys.stdout.flush()
@@ -100,6 +101,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return ExitStatus.FAILED
     return result
+
+
+def _trace_children_too() -> None:
+    """Let `opentelemetry-instrument` reach the processes that `serve`, `dev` and `run` start."""
+    # Before 0.63b0, its `initialize` takes the folder of its sitecustomize.py off PYTHONPATH.
+    agent = sys.modules.get("opentelemetry.instrumentation.auto_instrumentation")
+    paths = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    if agent and (folder := agent.__path__[0]) in sys.path and folder not in paths:
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (folder, *paths)))
 
 
 def _run(words: list[str], as_json: bool) -> int:
