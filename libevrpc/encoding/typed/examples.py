@@ -4,7 +4,6 @@ It runs at the start of a server, so it builds no schema, and calls no validator
 """
 
 import base64
-import contextlib
 import enum
 import operator
 from collections.abc import Collection, Iterable, Mapping, Set
@@ -21,8 +20,7 @@ from libevrpc.encoding.typed.definitions import hidden_fields
 from libevrpc.encoding.typed.other_types import BYTES, JSON_SCALARS, Plain, is_array, is_model
 from libevrpc.encoding.typed.own_types import conversion_of
 from libevrpc.encoding.typed.pattern_texts import text_matching
-from libevrpc.encoding.typed.places import hints_in
-from libevrpc.encoding.typed.records import Record, literals_of, record_of, records_among
+from libevrpc.encoding.typed.records import Record, literals_of, record_of
 
 _DEPTH_MAX = 3
 """Deeper classes of an example have only required fields: each level multiplies its size."""
@@ -50,7 +48,6 @@ class _Spot(NamedTuple):
 
     within: tuple[Hint, ...] = ()  # the classes and aliases around it
     length_max: int = _LENGTH_MAX  # the most items or characters that it may have
-    variant: int = 0  # its index among values that must differ, as those of a set
 
 
 def example_request(hints: Mapping[str, Hint], defaults: Mapping[str, object]) -> Plain:
@@ -61,9 +58,9 @@ def example_request(hints: Mapping[str, Hint], defaults: Mapping[str, object]) -
 def _example(hint: Hint, outer: Declared, spot: _Spot, default: object = None) -> Plain:
     """Return a value of a type. `outer` is what was declared further out."""
     facts = facts_around(hint) | outer
-    if examples := facts.get("examples", [])[spot.variant :]:
+    if examples := facts.get("examples"):
         return examples[0]
-    if _is_usable(default, facts) and not spot.variant:
+    if _is_usable(default, facts):
         return default
     kind = origin_of(hint)
     if len(spot.within) >= _DEPTH_MAX * (2 if kind in spot.within else 4):
@@ -76,8 +73,7 @@ def _example(hint: Hint, outer: Declared, spot: _Spot, default: object = None) -
         return _example(hint.__bound__ or (*hint.__constraints__, Any)[0], facts, spot)
     if not isinstance(kind, type) or issubclass(kind, enum.Enum):
         given = [each.value for each in hint] if isinstance(kind, type) else literals_of(hint)
-        values = [each for each in given if type(each) in JSON_SCALARS]
-        return values[spot.variant % len(values)] if values else None
+        return next((each for each in given if type(each) in JSON_SCALARS), None)
     if conversion := conversion_of(kind):
         return _example(conversion.sent_as, facts, spot)
     if record := record_of(hint):
@@ -88,9 +84,9 @@ def _example(hint: Hint, outer: Declared, spot: _Spot, default: object = None) -
     if is_container and not issubclass(kind, (str, *BYTES)):
         return _container(kind, get_args(hint), facts, spot)
     if kind in (int, float, Decimal):
-        return _number(kind, facts, spot.variant)
+        return _number(kind, facts)
     if kind is bool:
-        return bool(spot.variant)
+        return False
     return None if kind in (NoneType, Any, object) else _text(kind, facts, spot)
 
 
@@ -125,22 +121,15 @@ def _length(facts: Declared, spot: _Spot, usual: int = 0) -> int:
 
 def _member(members: tuple[Hint, ...], spot: _Spot) -> Hint:
     """Return the first member of a union; in a deep place, one that ends a recursion."""
-
-    def reach(member: Hint) -> tuple[bool, int]:
-        record = record_of(bare(member))
-        needed = [each.hint for each in record.fields.values() if each.required] if record else []
-        classes = records_among(hints_in(*needed, in_records=False))
-        return origin_of(bare(member)) in spot.within, len(classes)
-
     if len(spot.within) < _DEPTH_MAX:
         return members[0]
     if NoneType in members:
         return NoneType
-    return min(members, key=reach) if origin_of(bare(members[0])) in spot.within else members[0]
+    return min(members, key=lambda each: origin_of(bare(each)) in spot.within)
 
 
 def _object(record: Record, spot: _Spot) -> Plain:
-    if examples := list(examples_in(record.config.get("json_schema_extra")))[spot.variant :]:
+    if examples := list(examples_in(record.config.get("json_schema_extra"))):
         return examples[0]
     values, hidden = record.tag_map(), hidden_fields(record)
     for each in record.fields.values():
@@ -167,15 +156,19 @@ def _container(kind: type, arguments: tuple[Hint, ...], facts: Declared, spot: _
     )
     first, second, *_ = *arguments, str, int
     spot = spot._replace(length_max=spot.length_max // (count or 1))
-    if not issubclass(kind, Mapping | Set):
-        return [_example(first, {}, spot)] * count if count else []
-    keys = [_example(first, {}, spot._replace(variant=index)) for index in range(count)]
-    if is_map:  # JSON has no other keys.
-        return {key: _example(second, {}, spot) for key in keys if type(key) in JSON_SCALARS}
-    return keys
+    items = [_example(first, {}, spot)] * count if count else []
+    if issubclass(kind, Mapping | Set):  # Keys must differ, and JSON has only plain ones.
+        items = [_nth_key(each, index) for index, each in enumerate(items)]
+    if is_map:
+        return {key: _example(second, {}, spot) for key in items if type(key) in JSON_SCALARS}
+    return items
 
 
-def _number(kind: type, facts: Declared, variant: int) -> Plain:
+def _nth_key(first: Any, index: int) -> Plain:
+    return first + type(first)(index) if index and type(first) in (str, int, float) else first
+
+
+def _number(kind: type, facts: Declared) -> Plain:
     """Return zero if that is allowed, and else a number near a bound or between the bounds."""
     bounds = [each for name in _BOUNDS if (each := _exact(facts.get(name))) is not None]
     step = _exact(facts.get("multiple_of")) or Fraction(1)
@@ -183,28 +176,22 @@ def _number(kind: type, facts: Declared, variant: int) -> Plain:
         (each // step + offset) * step for each in (Fraction(), *bounds) for offset in (0, 1, -1)
     ]
     middle = Fraction(sum(bounds), len(bounds) or 1)
-    first = next((each for each in near if _fits(each, facts)), middle)
-    number = first + variant * (step if _fits(first + variant * step, facts) else -step)
+    number = next((each for each in near if _fits(each, facts)), middle)
     return str(Decimal(number.numerator) / number.denominator) if kind is Decimal else kind(number)
 
 
 def _text(kind: type, facts: Declared, spot: _Spot) -> str:
     """Return a value that is sent as text, as are most types that only Pydantic knows."""
-    text = str(spot.variant or "")
     if kind is UUID:
         version = facts.get("uuid_version", 0)
-        return f"00000000-0000-{version}000-{8 if version else 0}000-{spot.variant:012}"
+        return f"00000000-0000-{version}000-{8 if version else 0}000-000000000000"
     for base in kind.__mro__:
         if known := _TEXTS.get(base.__name__):
             return known.removesuffix("Z" * ("tz" in facts)) + "Z" * bool(facts.get("tz"))
         if base.__name__.endswith("Url") and base.__module__.startswith("pydantic"):
             facts = facts_in([getattr(kind, "_constraints", None)]) | facts
-            return f"{facts.get('allowed_schemes', ['https'])[0]}://example.com/{text}"
+            return f"{facts.get('allowed_schemes', ['https'])[0]}://example.com/"
     length = _length(facts, spot)
-    if "pattern" in facts:
-        text = "a"  # It suits most patterns that Python cannot read, such as \p{L}+.
-        with contextlib.suppress(ValueError):
-            text = text_matching(facts["pattern"], length, spot.length_max, spot.variant)
-    text = text.ljust(length, "a")
+    text = text_matching(facts.get("pattern", ""), length, spot.length_max).ljust(length, "a")
     is_base64 = kind in BYTES and not any(map(is_model, spot.within))
     return base64.b64encode(text.encode()).decode() if is_base64 else text

@@ -2,6 +2,7 @@
 
 import re
 import string
+from bisect import bisect_left
 from functools import cache
 from re import _compiler, _parser  # type: ignore[attr-defined]
 from typing import Any
@@ -10,47 +11,35 @@ _CHARACTERS = string.ascii_letters + string.digits + string.punctuation + " "
 _other_characters = cache(lambda: "".join(map(chr, range(0xD800))))
 
 
-def text_matching(pattern: str, length: int, length_max: int, variant: int) -> str:
+def text_matching(pattern: str, length: int, length_max: int) -> str:
     """Return a short match, whose repetitions grow until it has `length` characters.
 
-    It ignores references and negative lookarounds. Each `variant` chooses other characters.
-
-    Raises:
-        ValueError: the match is longer than `length_max`, or Python cannot read the pattern.
+    It ignores references and negative lookarounds, and cuts each repetition at `length_max`.
     """
-    missing = 0
 
-    def spell(nodes: Any) -> str:
-        return "".join(spell_one(*each) for each in nodes)
+    def spell(nodes: Any, times: int) -> str:
+        return "".join(spell_one(*each, times) for each in nodes)
 
-    def spell_one(code: Any, value: Any) -> str:
-        nonlocal missing
+    def spell_one(code: Any, value: Any, times: int) -> str:
         match code.name:
             case "LITERAL":
                 return chr(value)
             case "IN" | "ANY" | "NOT_LITERAL":
                 allowed = _compiler.compile(_parser.SubPattern(_parser.State(), [(code, value)]))
                 # A set such as [\u4e00-\u9fff] has none of the usual characters.
-                found = allowed.findall(_CHARACTERS) or allowed.findall(_other_characters())
-                return found[variant % len(found)] if found else ""
+                found = allowed.search(_CHARACTERS) or allowed.search(_other_characters())
+                return found[0] if found else ""
             case "BRANCH":
-                return spell(value[1][variant % len(value[1])])
+                return spell(value[1][0], times)
             case "SUBPATTERN" | "ASSERT":  # A lookahead usually asks for one character somewhere.
-                return spell(value[-1])
+                return spell(value[-1], times)
             case "MAX_REPEAT" | "MIN_REPEAT" | "POSSESSIVE_REPEAT":
-                (least, most, part), wanted = value, missing
-                piece = spell(part)
-                least = max(least, int(missing < wanted))  # The piece itself has grown.
-                count: int = min(most, least + -(-missing // (len(piece) or 1)))
-                missing = max(0, missing - (count - least) * len(piece))
-                if count * len(piece) > length_max:
-                    raise ValueError("the match is too long")
-                return piece * count
+                (least, most, _), piece = value, spell(value[-1], times)
+                return piece * int(min(max(least, times), most, length_max // (len(piece) or 1)))
         return ""
 
     try:
         parsed = _parser.parse(pattern)
-    except (re.error, OverflowError, Warning) as exc:  # Pydantic has the syntax of Rust.
-        raise ValueError(str(exc)) from None
-    missing = max(0, length - len(spell(parsed)))
-    return spell(parsed)
+    except (re.error, OverflowError, Warning):  # Pydantic has the syntax of Rust.
+        return "a"  # It suits most patterns that Python cannot read, such as \p{L}+.
+    return spell(parsed, bisect_left(range(length), length, key=lambda n: len(spell(parsed, n))))
