@@ -17,7 +17,7 @@ __all__ = ["POSTGRES", "postgres_server"]
 
 # Debian keeps the server out of the path.
 POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin/postgres"), default=shutil.which("postgres"))
-NOBODY = 65534
+UNPRIVILEGED_ID = 65534
 """The user and the group of a server that root starts, since PostgreSQL refuses to run as root."""
 
 
@@ -30,9 +30,14 @@ def postgres_server(log: Path) -> Iterator[str]:
     with tempfile.TemporaryDirectory(prefix="libevrpc-postgres-") as folder:
         around = ["env", "-C", folder]
         if os.geteuid() == 0:
-            os.chown(folder, NOBODY, NOBODY)
+            os.chown(folder, UNPRIVILEGED_ID, UNPRIVILEGED_ID)
             # A change of the user clears the signal that `Process` has asked for.
-            around += ["setpriv", f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
+            around += [
+                "setpriv",
+                f"--reuid={UNPRIVILEGED_ID}",
+                f"--regid={UNPRIVILEGED_ID}",
+                "--clear-groups",
+            ]
             around += ["--pdeathsig=KILL"]
         create = [f"{programs}/initdb", "-D", folder, "-U", "postgres", "-A", "trust", "-N"]
         create += ["-E", "UTF8", "--no-locale"]

@@ -23,7 +23,7 @@ CENTER_KEY = "center.key"
 NOBODY_REGISTERS = f"{ANY}="
 """Without any rule, the centers would let every member register any service."""
 
-_RELOAD_LINES = "# An edit of the rules in this file acts at once.\nreload_rules = true\n"
+_RELOAD_LINES = "# An edit of the rules in this file needs no restart.\nreload_rules = true\n"
 _SERVICE = re.compile(r"[\w-]+(\.[\w-]+)*")
 _METHOD = re.compile(r"(.*\.)?[A-Z]\w*\.[a-z]\w*")
 """Centers refuse to start with a rule of this form."""
