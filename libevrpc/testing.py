@@ -102,7 +102,7 @@ class Served:
     def _list_server(self) -> contextlib.ExitStack:
         """List the server for the clients without a target, until the returned stack is closed."""
         parts = parts_of(self.server)
-        parts.services.on_object_added = lambda names: REGISTRY.publish()
+        parts.services.on_object_added = lambda names: REGISTRY.update_clients()
         listed = ListedServer(
             self.server.settings, lambda: parts.state.addresses, lambda: parts.services.offers
         )
@@ -111,7 +111,7 @@ class Served:
         return stack
 
     def _connect(self, listing: contextlib.ExitStack) -> Self:
-        REGISTRY.publish()
+        REGISTRY.update_clients()
         own = self.server.settings
         given = {"token_file": own.token_file, "edition": own.edition}
         settings = _defaults_of(ClientSettings, given)

@@ -1,7 +1,8 @@
 """The registry of a test, which lists its servers for the clients that have no target.
 
 `libevrpc.testing` opens a *scope* for each server, and the fixture one for its whole test. While
-any scope is open, these clients ask this registry in place of the one in their settings.
+any scope is open, these clients ask this registry in place of the one in their settings. A client
+is disconnected when an answer that it has got is no longer true, and then asks again.
 """
 
 from __future__ import annotations
@@ -11,11 +12,10 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
-from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.compat import DEFAULT_EDITION
 from libevrpc.config.client_settings import ClientSettings
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 NO_TARGET = Target(DIRECT, (), "", {}, "a test")
 """The target of a client that can call only the servers of tests."""
 _TEST_MODULES = "libevrpc.testing", "libevrpc.pytest_plugin"
+_Answer = tuple[list[Endpoint], str]
+"""The server of a service, or else why it has none."""
 
 
 class Client(Protocol):
@@ -59,23 +61,15 @@ class ListedServer:
     services: Callable[[], Collection[str]]
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class _Scope:
-    """A server or a test, with the clients whose connections end with it."""
-
-    server: ListedServer | None
-    callers: list[Client] = field(default_factory=list)
-
-
 class TestRegistry:
     """Lists the servers of the tests that run in this process. Thread-safe."""
 
     def __init__(self) -> None:
         # A client takes this lock while it holds its own, so no client is called under it.
         self._lock = threading.RLock()
-        self._scopes: list[_Scope] = []
+        self._scopes: list[ListedServer | None] = []  # None stands for a whole test.
         self._clients = weakref.WeakValueDictionary[int, Client]()  # A subclass may have no hash.
-        self.listeners: dict[_Resolver, Callable[[EndpointSet], object]] = {}
+        self._answers: list[tuple[Client, str, _Answer]] = []
 
     @property
     def is_open(self) -> bool:
@@ -99,22 +93,27 @@ class TestRegistry:
     def scope(self, server: ListedServer | None = None) -> Iterator[None]:
         """Direct the clients to this registry during a `with` block, and list a server in it."""
         with self._lock:
-            earlier_callers = [] if self._scopes else list(self._clients.values())
-            self._scopes.append(scope := _Scope(server))
+            outside_callers = [] if self._scopes else list(self._clients.values())
+            known = {id(client) for client, _, _ in self._answers}
+            self._scopes.append(server)
         try:
-            self._update_clients(earlier_callers)
+            self.update_clients(outside_callers)
             yield
         finally:
             with self._lock:
-                self._scopes.remove(scope)
-            self._update_clients(scope.callers)
+                self._scopes.remove(server)
+                callers = [client for client, _, _ in self._answers if id(client) not in known]
+            self.update_clients(callers)
 
-    def _update_clients(self, disconnected: list[Client]) -> None:
-        self.publish()
-        for client in disconnected:
-            client._drop_routes_()
+    def update_clients(self, also: Iterable[Client] = ()) -> None:
+        """Disconnect the clients whose answers have changed, and `also` these."""
         with self._lock:
+            stale = [each for each, name, given in self._answers if given != self._answer(name)]
+            dropped = {id(each): each for each in (*stale, *also)}
+            self._answers = [each for each in self._answers if id(each[0]) not in dropped]
             clients = list(self._clients.values())
+        for client in dropped.values():
+            client._drop_routes_()
         for client in clients:
             self.add_client(client)
 
@@ -125,18 +124,12 @@ class TestRegistry:
         servers = self._servers()
         client._use_edition_(servers[0].settings.edition if servers else DEFAULT_EDITION)
 
-    def resolver(self, client: Client, service: str) -> _Resolver:
+    def resolver(self, client: Client, service: str) -> FixedResolver:
         """Return the resolver of a service. The test will disconnect its client."""
+        service = service.partition("/")[0]  # Some registries list by method.
         with self._lock:
-            if self._scopes:
-                self._scopes[-1].callers.append(client)
-        return _Resolver(self, service.partition("/")[0])  # Some registries list by method.
-
-    def publish(self) -> None:
-        """Pass the present servers to all clients."""
-        with self._lock:
-            for resolver, on_update in self.listeners.copy().items():
-                on_update(self._endpoints_of(resolver.service))
+            self._answers.append((client, service, answer := self._answer(service)))
+        return FixedResolver(*answer)
 
     def options_for(
         self, endpoint: Endpoint, own: ClientSettings, options: ConnectionOptions, dial: DialOptions
@@ -152,9 +145,9 @@ class TestRegistry:
 
     def _servers(self) -> list[ListedServer]:
         """Return the servers, the newest first: a test's fake replaces a module's service."""
-        return [each.server for each in self._scopes[::-1] if each.server]
+        return [each for each in self._scopes[::-1] if each]
 
-    def _endpoints_of(self, service: str) -> EndpointSet:
+    def _answer(self, service: str) -> _Answer:
         servers = self._servers()
         served = {name for each in servers for name in each.services()}
         text = f"this test does not serve {service}; it serves "
@@ -162,29 +155,14 @@ class TestRegistry:
         for server in servers:
             if any(service in patterns_of_service(name)[:2] for name in server.services()):
                 if addresses := server.addresses():
-                    return EndpointSet((parse_endpoint(addresses[0]),))
+                    return [parse_endpoint(addresses[0])], ""
                 text = (
                     f"this test's server of {service} has not started; to call it from a start"
                     " hook, serve it earlier, in a server of its own"
                 )
         if not self.is_open:
             text = f"the client has no target, and no running test serves {service}"
-        return EndpointSet((), unusable=text)
-
-
-class _Resolver(FixedResolver):
-    """Follows one service; see `Resolver`."""
-
-    def __init__(self, registry: TestRegistry, service: str) -> None:
-        self.registry = registry
-        self.service = service
-
-    def start(self, on_update: Callable[[EndpointSet], object]) -> None:
-        self.registry.listeners[self] = on_update
-        self.registry.publish()
-
-    def close(self) -> None:
-        self.registry.listeners.pop(self, None)
+        return [], text
 
 
 REGISTRY = TestRegistry()

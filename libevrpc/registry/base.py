@@ -134,8 +134,8 @@ class FixedResolver:
 
     __slots__ = ("_endpoints",)
 
-    def __init__(self, endpoints: Sequence[Endpoint]) -> None:
-        self._endpoints = EndpointSet(tuple(endpoints))
+    def __init__(self, endpoints: Sequence[Endpoint], unusable: str = "") -> None:
+        self._endpoints = EndpointSet(tuple(endpoints), unusable=unusable)
 
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
         """See `Resolver.start`."""
