@@ -273,10 +273,10 @@ def test_imports_are_recorded_however_they_are_made(folder, monkeypatch):
     monkeypatch.setitem(sys.modules, "by_path", by_path)
     record_loaded_modules()
     assert files.changed(stamp_of) == files.added() == []
-    for name in ("broken.py", "late.py", "front.py", "new.py", "shop.db"):
+    for name in ("broken.py", "late.py", "front.py", "new.py", "shop.db", ".env.local"):
         Path(name).write_text("# edited")
     assert [Path(each).name for each in files.changed(stamp_of)] == ["broken.py", "late.py"]
-    assert files.added() == [str(folder / "new.py")]
+    assert sorted(files.added()) == [str(folder / ".env.local"), str(folder / "new.py")]
 
 
 def test_an_edit_within_the_same_second_does_not_run_from_old_bytecode(folder, monkeypatch):
@@ -458,12 +458,13 @@ def test_a_prompt_is_shown_without_the_end_of_its_line(capsys):
 
 
 PAUSING = """
-import os
+import os, time
 
 class Paused:
     async def debug(self):
         value = 41
         breakpoint()
+        time.sleep(1)
         return value + 1
 
     def pid(self):
@@ -492,13 +493,16 @@ def test_a_paused_service_is_neither_stuck_nor_lost_and_the_next_run_is_no_stran
         call = client.future("Paused.debug")
         wait_until(lambda: log.read_text().endswith("Paused | (Pdb) "), START_S)
         threading.Event().wait(4)  # A loop counts as blocked after 2 s.
+        command.stdin.write(b"p value\n")
+        wait_until(lambda: "(Pdb) 41\n" in log.read_text())
         process.suspend()  # as the debugger of an IDE does
         threading.Event().wait(4)  # A server counts as lost after 3 s.
         process.resume()
-        command.stdin.write(b"p value\nc\n")
+        command.stdin.write(b"c\n")
         assert call.result() == 42
-        wait_until(lambda: "(Pdb) 41\n" in log.read_text())
-        assert "WARNING" not in log.read_text()
+        # A report to the center that is on its way in the pause times out, and is repeated.
+        warnings = [each for each in log.read_text().splitlines() if "WARNING" in each]
+        assert [each for each in warnings if "no answer in time; retrying" not in each] == []
         process.kill()  # A crash is still noticed long before the pause would end.
         wait_until(lambda: "lost" in log.read_text(), START_S)
     with running() as (_, client):

@@ -128,7 +128,7 @@ class ImportedFiles:
         return [path for path, imported in self._stamps.items() if stamp(path) != imported]
 
     def added(self) -> list[str]:
-        """Return the modules that have appeared beside its files since the start."""
+        """Return the modules and .env files that have appeared beside its files since the start."""
         return [
             os.path.join(folder, name)
             for folder, names in self._modules.items()
@@ -153,10 +153,16 @@ class ImportedFiles:
 
 
 def _modules_in(folder: str) -> set[str]:
-    """Return the entries of a folder that could be imported."""
+    """Return the entries of a folder that could be imported, and its .env files."""
     try:
         with os.scandir(folder) as entries:
-            names = {each.name for each in entries if each.name.endswith(".py") or each.is_dir()}
+            return {each.name for each in entries if _may_be_read(each)}
     except OSError:
         return set()
-    return {each for each in names if each.removesuffix(".py").isidentifier()} - {"__pycache__"}
+
+
+def _may_be_read(entry: os.DirEntry[str]) -> bool:
+    name = entry.name
+    if name.endswith(".py") or entry.is_dir():
+        return name.removesuffix(".py").isidentifier() and name != "__pycache__"
+    return bool(_ENV_FILE.fullmatch(name))

@@ -105,6 +105,7 @@ class StuckWatch:
         self._timer: Timer | None = None
         self._check_at_s = inf
         self._begun_s = -inf
+        self._debugged_s = -inf
         self._ping: _Ping | None = None
         self._calls: set[ServerCall] = set()  # the stuck ones
         self.failure = ""
@@ -191,6 +192,8 @@ class StuckWatch:
         ]
         self._plan(self._next_check_s(calls, bool(stuck), now_s))
         if (stuck or blocked_s) and has_thread_in_debugger():  # Other calls may wait for that one.
+            self._debugged_s = now_s
+        if now_s < self._debugged_s + STUCK_AFTER_S:  # The paused calls need time to end.
             stuck, blocked_s = [], 0.0
         self._note(stuck, blocked_s, now_s)
 
