@@ -802,7 +802,8 @@ def _target_of(
         return NO_TARGET, REGISTRY
     raise ConfigError(
         "the client has no target: pass one, such as host:port or center://host:8899, or set"
-        f" {TARGET_VARIABLE}, or `target` in the section [client] of the ini file"
+        f" {TARGET_VARIABLE}, or `target` in the section [client] of the ini file. A test makes"
+        " such a client under the fixture `rpc_serve`, or inside `testing.serve`"
     )
 
 
