@@ -32,7 +32,8 @@ SIDE = (
 )
 _NOT_SEARCHED = re.compile(r"__main__|conftest|tests?|test_.*")
 """These parts of a package are not searched: they run a program, or have fakes of services."""
-_DECORATOR = r"@(\w+\.)*service\b|\bimport service\b|libevrpc\.service\b"
+_MAY_DEFINE = re.compile(rb"^\W*class\s+\S+ *[(:[]|\bservice\(", re.MULTILINE)
+"""A module without a class defines no service. It may be a script, which its import would run."""
 _IMPORT_S_MAX = 120
 _ANSWER, _ERROR = "answer", "error"
 """The files that the process writes."""
@@ -103,6 +104,7 @@ def _declared(target: str, copy: Copy | None) -> tuple[dict[str, Offer], Declare
     """Import a target, and return its services and their keys."""
     from libevrpc.cli.loading import attribute_of, find_module, split_target
 
+    import_module("libevrpc.testing")  # As in a test, a module's client then needs no target.
     where, name = split_target(target) if names_object(target) else (target, "")
     is_file = where.endswith(".py")
     if copy:
@@ -128,24 +130,18 @@ def _classes_in(module: ModuleType) -> list[type]:
     """Return the classes of services that a module and those below it have, or have objects of."""
     from libevrpc.call.service import services_in
 
-    sources = {}
+    modules = [module]
     for folder in vars(module).get("__path__", ()):
         for file in sorted(Path(folder).rglob("*.py")):
             parts = file.relative_to(folder).with_suffix("").parts
-            if all(each.isidentifier() and not _NOT_SEARCHED.fullmatch(each) for each in parts):
+            is_searched = all(e.isidentifier() and not _NOT_SEARCHED.fullmatch(e) for e in parts)
+            if is_searched and _MAY_DEFINE.search(file.read_bytes()):
                 name = ".".join((module.__name__, *parts)).removesuffix(".__init__")
-                sources[name] = file.read_text("utf-8", "replace")
-
-    def classes(pattern: str) -> dict[type, None]:
-        """Import only the modules that match, since a script or a migration would run."""
-        modules = [module, *(import_module(e) for e in sources if re.search(pattern, sources[e]))]
-        values = (value for each in modules for value in list(vars(each).values()))
-        # `isinstance` would evaluate a lazy proxy, which may fail outside of a request.
-        kinds = (each if issubclass(type(each), type) else type(each) for each in values)
-        return dict.fromkeys(filter(services_in, kinds))
-
-    names = "|".join(re.escape(each.__name__) for each in classes(_DECORATOR))
-    found = classes(rf"{_DECORATOR}|(?m:^class \w+\([^)]*\b({names or '$^'})\b)")
+                modules.append(import_module(name))
+    values = (value for each in modules for value in list(vars(each).values()))
+    # `isinstance` would evaluate a lazy proxy, which may fail outside of a request.
+    kinds = (each if issubclass(type(each), type) else type(each) for each in values)
+    found = dict.fromkeys(filter(services_in, kinds))
     # An implementation stands for its declaration, since its own defaults apply.
     bases = {base for each in found for base in each.__mro__[1:]}
     return [each for each in found if each not in bases or _has_body(each)]

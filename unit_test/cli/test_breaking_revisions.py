@@ -120,6 +120,23 @@ def test_all_services_of_a_package(run: Any) -> None:
     assert (answer.status, answer.out.count("new servers lack the service")) == (1, 2)
 
 
+@pytest.mark.parametrize(
+    "start",
+    [
+        "from shop.api import Shop as Api\nclass Real(Api):",
+        "from libevrpc import RpcError, service as rpc\n@rpc\nclass Real:",
+        "import libevrpc\nclient = libevrpc.RpcClient()\n@libevrpc.service\nclass Real:",
+    ],
+)
+def test_a_service_is_found_however_its_module_is_written(run: Any, start: str) -> None:
+    real = start + "\n    def place(self, order: Order, count: int = {}) -> None: pass\n"
+    real = "from models import Order\n" + real
+    commit({"shop/api.py": service(), "models.py": OLD, "shop/real.py": real.format(1)})
+    write({"shop/real.py": real.format(2)})
+    assert run("breaking", "shop", "--against", "git:main").status == 1
+    assert "is a folder" in run("breaking", "shop/", "--against", "git:main").err
+
+
 def test_a_subclass_does_not_hide_a_service_that_has_a_body(run: Any) -> None:
     place = "    def place(self, count: int = {}) -> int: return 1\n"
     real = "import libevrpc\n@libevrpc.service\nclass Shop:\n" + place

@@ -124,6 +124,8 @@ def _side(text: str, given: argparse.Namespace) -> tuple[Sequence[Service], list
     elif _is_file(text):
         if not os.path.lexists(text):
             raise UsageError(f"{text}: no such file; write {SIDE}")
+        if os.path.isdir(text):
+            raise UsageError(f"{text} is a folder; name a package as you would import it")
         return read_saved(text), []
     else:
         found = survey(text, given)
