@@ -71,7 +71,7 @@ def test_schemes_of_a_url():
 
 
 def test_parsed_pattern():
-    assert text_matching(r"^(x|yz)[B-D]{2}\d+?[^a]=.$", 9, 100, 0) == "xBB000b=a"
+    assert text_matching(r"^(x|yz)[B-D]{2}\d+?[^a]=.$", 9, 100) == "xBB000b=a"
 
 
 def test_schemas_of_pydantic():

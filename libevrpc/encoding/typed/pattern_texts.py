@@ -18,7 +18,7 @@ def text_matching(pattern: str, length: int, length_max: int) -> str:
     """
 
     def spell(nodes: Any, times: int) -> str:
-        return "".join(spell_one(*each, times) for each in nodes)
+        return "".join(spell_one(code, value, times) for code, value in nodes)
 
     def spell_one(code: Any, value: Any, times: int) -> str:
         match code.name:
