@@ -135,7 +135,8 @@ def run(given: argparse.Namespace) -> int:
     runner.start()
     if gil.was_turned_on():
         log.warning(gil.TURNED_ON)
-    print(f"center {config.id} listening on {runner.address}", flush=True)
+    # One write keeps a log entry out of this line, also with unbuffered output.
+    print(f"center {config.id} listening on {runner.address}\n", end="", flush=True)
     collections = RareCollections(runner.connections)
     while not wakeup().wait(given.parent_fd, MEMORY_CHECK_MS):
         # Without `os.pidfd_open`, the parent's forks keep all its descriptors from being closed.

@@ -45,7 +45,10 @@ def status_of_error(error: EvrpcError) -> ExitStatus:
 
 
 def print_error(error: EvrpcError | KeyboardInterrupt, as_json: bool) -> None:
-    """Print an error: as JSON to standard output, or as one line to standard error."""
+    """Print an error: as JSON to standard output, or as one line to standard error.
+
+    Further lines name its origin, and its invalid fields if there are several.
+    """
     errno: int | None = None
     match error:
         case RpcError():
@@ -59,9 +62,11 @@ def print_error(error: EvrpcError | KeyboardInterrupt, as_json: bool) -> None:
     if errno is None:
         errno = errno_of(code)
     origin = error.origin if isinstance(error, RpcError) else ""
+    invalid = _invalid_fields(error) if isinstance(error, RpcError) else []
     if as_json:
         fields = {"code": code.name, "errno": errno, "text": text}
-        print(json.dumps({"error": fields | {"origin": origin} if origin else fields}))
+        more = {"origin": origin, "invalid_fields": invalid}
+        print(json.dumps({"error": fields | {key: each for key, each in more.items() if each}}))
         return
     line = " ".join(text.split())
     if isinstance(error, RpcError):
@@ -69,6 +74,16 @@ def print_error(error: EvrpcError | KeyboardInterrupt, as_json: bool) -> None:
     print_line(f"libevrpc: {line}", sys.stderr)
     if origin:
         print_line(f"libevrpc: the failure began in a nested call of {origin}", sys.stderr)
+    for each in invalid if len(invalid) > 1 else ():
+        print_line(f"  {each['field']}: {each['problem']}", sys.stderr)
+
+
+def _invalid_fields(error: RpcError) -> list[dict[str, str]]:
+    try:
+        listed = json.loads(error.details.get("invalid-fields", "[]"))
+        return [{"field": each["field"], "problem": each["problem"]} for each in listed]
+    except (ValueError, TypeError, KeyError, RecursionError):  # A handler may set any details.
+        return []
 
 
 def replace_unencodable() -> None:
@@ -86,9 +101,10 @@ def can_redraw(stream: TextIO | None) -> bool:
     return stream is not None and stream.isatty() and os.environ.get("TERM") != "dumb"
 
 
-def print_line(text: str, file: TextIO | None = None) -> None:
+def print_line(text: str, file: TextIO | None = None, flush: bool = False) -> None:
     """Print one line; escape control characters, since the text may come from a server."""
-    print(visible(text), file=file)
+    # With unbuffered output, a log entry of another thread could come before a separate line end.
+    print(f"{visible(text)}\n", end="", file=file, flush=flush)
 
 
 def print_json(value: Any, as_json: bool = True) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from libevrpc.cli.dev.imports import record_loaded_modules
+from libevrpc.cli.output import print_line
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import EvrpcError, UsageError
 from libevrpc.server.server import RpcServer, parts_of
@@ -28,7 +29,7 @@ def run(server: RpcServer) -> None:
 
     def started() -> None:
         record_loaded_modules()
-        print(f"listening on {server.address}", flush=True)
+        print_line(f"listening on {server.address}", flush=True)
 
     server.run(started=started)
 

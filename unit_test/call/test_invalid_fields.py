@@ -14,6 +14,8 @@ from pydantic import BaseModel, Field, field_validator
 import libevrpc
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.call.contract import contract_of
+from libevrpc.cli.main import main
+from libevrpc.cli.output import print_error
 from libevrpc.encoding.typed import invalid_fields
 from libevrpc.encoding.typed.writing import JSON, MSGPACK
 
@@ -208,3 +210,24 @@ def test_the_list_reaches_an_http_caller(rpc_serve):
     with caught.value as reply:
         details = json.load(reply)["error"]["details"]
     assert [each["field"] for each in json.loads(details["invalid-fields"])] == ["shelf", "product"]
+
+
+@pytest.mark.live
+def test_the_command_line_shows_the_list(rpc_serve, capsys):
+    words = ["call", rpc_serve(Catalog()).address, "Catalog.add"]
+    missing = "this required field is missing"
+    assert main(words) != 0
+    assert capsys.readouterr().err.splitlines()[1:] == [
+        f"  shelf: {missing}",
+        f"  product: {missing}",
+    ]
+    main([*words, "--json"])
+    assert json.loads(capsys.readouterr().out)["error"]["invalid_fields"] == [
+        {"field": each, "problem": missing} for each in ("shelf", "product")
+    ]
+
+
+@pytest.mark.parametrize("text", ["name, age", "5", "[1, 2]", "[{}, {}]"])
+def test_the_command_line_skips_a_list_of_another_form(text, capsys):
+    print_error(RpcError(StatusCode.ABORTED, "no", details={"invalid-fields": text}), False)
+    assert len(capsys.readouterr().err.splitlines()) == 1

@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from libevrpc.cli.arguments import add_log_level, start_logging
-from libevrpc.cli.output import ExitStatus
+from libevrpc.cli.output import ExitStatus, print_line
 from libevrpc.config.base import rules_of
 from libevrpc.config.kinds import KINDS
 
@@ -80,7 +80,9 @@ class Serve:
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         if hasattr(signal, "SIGUSR1"):  # Windows lacks it.
             signal.signal(signal.SIGUSR1, on_signal)
-        service.run(lambda: print(f"{self.section} listening on {service.address}", flush=True))
+        service.run(
+            lambda: print_line(f"{self.section} listening on {service.address}", flush=True)
+        )
         log_counters(logging.INFO)
         return ExitStatus.OK
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from libevrpc.cli.arguments import add_log_level, positive_count, start_logging
-from libevrpc.cli.output import ExitStatus
+from libevrpc.cli.output import ExitStatus, print_line
 from libevrpc.server.http_registry import EXPIRY_S, SERVERS_MAX, HttpRegistry
 from libevrpc.server.server import RpcServer
 
@@ -76,5 +76,5 @@ def run(given: argparse.Namespace) -> ExitStatus:
         servers_max=given.servers_max,
     )
     with registry:
-        server.run(started=lambda: print(f"listening on {server.address}", flush=True))
+        server.run(started=lambda: print_line(f"listening on {server.address}", flush=True))
     return ExitStatus.OK
