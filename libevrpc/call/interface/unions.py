@@ -10,7 +10,13 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from libevrpc.call.interface.format import Class, Field, Position, Service, Type
-from libevrpc.call.interface.versions import are_same, plain_class, read_fields, sent_fields
+from libevrpc.call.interface.versions import (
+    are_same,
+    plain_class,
+    read_fields,
+    sent_fields,
+    values_of,
+)
 
 Members = tuple[Service, list[Type]]
 
@@ -19,11 +25,14 @@ def partner_of(member: Type, sent: Members, read: Members, position: Position) -
     """Return the one of `read` that gets a member of `sent`; None: the values decide that."""
     record = plain_class(sent[0], member)
     written = sent_fields(record, position)
+    values = _all_values(sent[0], member)
 
     def takers(service: Service, members: list[Type]) -> tuple[Service, dict[int, Type]]:
         """Return the members that may take the values, with only the fields that these reach."""
         kept, classes = {}, dict(service.classes)
         for index, each in enumerate(members):
+            if values and (allowed := _all_values(service, each)) and not values & allowed:
+                continue
             reader = plain_class(service, each)
             if not (record.fields and reader.fields and not reader.is_array):
                 kept[index] = each
@@ -48,6 +57,13 @@ def partner_of(member: Type, sent: Members, read: Members, position: Position) -
     if len(own) != len(other) or not are_same(sender, receiver, pairs, by_keys=True):
         return None
     return next((read[1][b] for a, b in zip(own, other, strict=True) if sent[1][a] is member), None)
+
+
+def _all_values(service: Service, found: Type) -> set[object]:
+    """Return the values of an enum or a `Literal`, unless it may send or take others too."""
+    enum = service.enums[found.name] if found.kind == "enum" else None
+    is_open = found.code or found.is_opaque or (enum and (enum.is_flag or enum.has_missing))
+    return set() if is_open else set(values_of(service, found).values())
 
 
 def _reached(reader: Class, written: dict[str, Field], position: Position) -> Class:

@@ -57,6 +57,35 @@ def test_a_member_that_refuses_the_old_values_may_be_added_to_a_request() -> Non
         assert not passes(shop("<< ~ B | >>A", GIVE, **members))
 
 
+ENUMS = "import enum\nclass A(str, enum.Enum): X = 'x'\nclass B(str, enum.Enum): Y = 'y'\n"
+MISSING = "\n    Z = 'z'\n    @classmethod\n    def _missing_(cls, value): return cls.Z"
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    ("union", "c", "chosen"),
+    [
+        ("<< ~ C | >>A | B", "Z = 'z'", "A"),
+        ("<< ~ Literal['z'] | >>A | B", "Z = 'z'", "A"),
+        ("<<A | B ~ B | A>>", "Z = 'z'", "A"),
+        ("<< ~ C | >>A | B", "Z = 'x'", "C"),
+        ("<< ~ C | >>A | B", MISSING, None),
+        ("<<A ~ C>> | B", "Z = 'z'", "INVALID_ARGUMENT"),
+    ],
+)
+def test_enums_are_told_apart_by_their_values(union: str, c: str, chosen: str | None) -> None:
+    method = "def take(self, order: Order) -> str: return type(order.value).__name__"
+    source = f"{ENUMS}class C(str, enum.Enum): {c}\n" + shop("int", method, Order=f"value: {union}")
+    old, new = modules_of(source)
+    with testing.serve(new["Shop"]()) as served:
+        try:
+            outcome = served.client.proxy(old["Shop"]).take(old["Order"](value=old["A"].X))
+        except RpcError as error:
+            outcome = error.code.name
+    assert chosen in (outcome, None)  # With `_missing_`, it depends on the release of Pydantic.
+    assert passes(source) == (chosen == "A")
+
+
 def test_a_break_within_a_member_is_named() -> None:
     finding = findings_of(shop("A | B", TAKE, A="x: int", B="y: int; <<z ~ w>>: int = 0"))[0]
     assert (finding.verdict, finding.field) == (Verdict.BREAKS, "B.z")
