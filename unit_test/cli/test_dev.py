@@ -464,7 +464,7 @@ class Paused:
     async def debug(self):
         value = 41
         breakpoint()
-        time.sleep(1)
+        time.sleep(1)  # The handler still blocks its loop when the next check comes.
         return value + 1
 
     def pid(self):

@@ -242,7 +242,7 @@ def test_an_example_shows_no_hidden_value():
     ids=str,
 )
 def test_huge_limits_give_a_short_example(hint):
-    assert len(json.dumps(example_request({"value": hint}, {"value": None}))) < 11_000
+    assert len(json.dumps(example_request({"value": hint}, {"value": None}))) < 10_000
 
 
 def test_an_alias_keeps_its_limits():

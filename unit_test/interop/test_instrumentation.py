@@ -25,6 +25,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from center.embed import CenterNode
 from libevrpc import RpcClient, testing
+from libevrpc.cli.main import main
 from libevrpc.instrumentation import LibevrpcInstrumentor
 from libevrpc.interceptors import Tracing
 from unit_test.support.net import free_ports
@@ -98,6 +99,19 @@ def test_a_centers_own_calls_get_no_span(kinds, tmp_path):
     with CenterNode(1, listed, data_dir=str(tmp_path / "data"), in_process=True) as node:
         node.status(START_S)
     assert kinds() == []
+
+
+def test_a_command_gives_its_children_the_agent_that_has_left_their_path(monkeypatch, tmp_path):
+    agent = pytest.importorskip("opentelemetry.instrumentation.auto_instrumentation")
+
+    def path_after_a_command():
+        main(["keygen", "token", str(tmp_path / "token")])
+        return os.environ["PYTHONPATH"].split(os.pathsep)
+
+    monkeypatch.setenv("PYTHONPATH", "own")
+    assert path_after_a_command() == ["own"]  # The agent has not started this process.
+    monkeypatch.setattr(sys, "path", [*sys.path, *agent.__path__])
+    assert path_after_a_command() == path_after_a_command() == [*agent.__path__, "own"]
 
 
 def spans_in(*paths):

@@ -14,7 +14,7 @@ _other_characters = cache(lambda: "".join(map(chr, range(0xD800))))
 def text_matching(pattern: str, length: int, length_max: int) -> str:
     """Return a short match, whose repetitions grow until it has `length` characters.
 
-    It ignores references and negative lookarounds, and cuts each repetition at `length_max`.
+    It ignores references, negative lookarounds, and repetitions that exceed `length_max`.
     """
 
     def spell(nodes: Any, times: int) -> str:
@@ -35,7 +35,8 @@ def text_matching(pattern: str, length: int, length_max: int) -> str:
                 return spell(value[-1], times)
             case "MAX_REPEAT" | "MIN_REPEAT" | "POSSESSIVE_REPEAT":
                 (least, most, _), piece = value, spell(value[-1], times)
-                return piece * int(min(max(least, times), most, length_max // (len(piece) or 1)))
+                fitting = length_max // (len(piece) or 1)
+                return piece * int(min(max(least * (least <= fitting), times), most, fitting))
         return ""
 
     try:
