@@ -38,11 +38,15 @@ HOSTILE = "<script>alert(1)</script>"
 
 
 class Stock:
+    def __init__(self):
+        self.holders, self.released = [], threading.Event()
+
     async def wait_for_lock(self):
         await asyncio.Event().wait()
 
     def hold(self):
-        threading.Event().wait(3)
+        self.holders.append(threading.get_ident())
+        self.released.wait()
 
     def fail(self):
         raise ValueError(HOSTILE)
@@ -84,6 +88,18 @@ class Site:
             **settings,
         )
         self.center = self.stack.enter_context(node).address
+
+    def serve_late(self, **settings):
+        """Start a server whose handlers miss their deadlines, and run until the test has ended."""
+        server = RpcServer(f"{HOST}:0", config="keys/stock/libevrpc.ini", drain_s=0, **settings)
+        server.add_object(stock := Stock())
+        self.stack.enter_context(server)
+        self.stack.callback(stock.released.set)
+        client = self.stack.enter_context(RpcClient(server.address, config="keys/ops/libevrpc.ini"))
+        # On a busy machine, a call may expire during the handshake and never reach its handler.
+        wait_until(
+            lambda: client.future("Stock.hold", timeout_s=0.2).exception() and stock.holders[3:]
+        )
 
     def serve(self, **settings):
         server = RpcServer(f"{HOST}:0", config="keys/stock/libevrpc.ini", drain_s=0, **settings)
@@ -140,15 +156,8 @@ def test_only_centers_get_the_frames_in_the_reports(site, monkeypatch):
     # As if a second center ran on this host.
     monkeypatch.setattr(overview, "certifies_any", lambda proved, _: certifies_any(proved, [HOST]))
     site.start_center()
-    server = site.serve(allow={"Stock": "ops"})
-    hidden = RpcServer(
-        f"{HOST}:0", config="keys/stock/libevrpc.ini", drain_s=0, allow=(), monitor_pages=False
-    )
-    hidden.add_object(Stock())
-    for each in (server, site.stack.enter_context(hidden)):
-        client = site.stack.enter_context(RpcClient(each.address, config="keys/ops/libevrpc.ini"))
-        futures = [client.future("Stock.hold", timeout_s=0.2) for _ in range(4)]
-        assert all(future.exception() for future in futures)
+    site.serve_late(allow={"Stock": "ops"})
+    site.serve_late(allow=(), monitor_pages=False)
 
     def frames_for(reader):
         files = {
