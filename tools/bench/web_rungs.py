@@ -222,4 +222,6 @@ def client(
                         assert reply.count(text.encode()) == (events // count or 1), reply[:200]
                         assert (ORIGIN.encode() in reply) == ("browser" in features), reply[:200]
 
+    # The other rungs may take longer to start than the server's `handshake_timeout_s`.
+    load(events or count)
     return load
