@@ -47,7 +47,7 @@ def status_of_error(error: EvrpcError) -> ExitStatus:
 def print_error(error: EvrpcError | KeyboardInterrupt, as_json: bool) -> None:
     """Print an error: as JSON to standard output, or as one line to standard error.
 
-    Further lines name its origin, and its invalid fields if there are several.
+    Further lines name the error's origin, and the request's invalid fields if there are several.
     """
     errno: int | None = None
     match error:

@@ -96,10 +96,13 @@ class Site:
         self.stack.enter_context(server)
         self.stack.callback(stock.released.set)
         client = self.stack.enter_context(RpcClient(server.address, config="keys/ops/libevrpc.ini"))
+
+        def has_enough_late_calls():
+            assert client.future("Stock.hold", timeout_s=0.2).exception()
+            return len(stock.holders) >= 4
+
         # On a busy machine, a call may expire during the handshake and never reach its handler.
-        wait_until(
-            lambda: client.future("Stock.hold", timeout_s=0.2).exception() and stock.holders[3:]
-        )
+        wait_until(has_enough_late_calls)
 
     def serve(self, **settings):
         server = RpcServer(f"{HOST}:0", config="keys/stock/libevrpc.ini", drain_s=0, **settings)

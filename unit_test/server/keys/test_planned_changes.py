@@ -396,7 +396,8 @@ def test_a_handler_may_stop_its_own_server(fleet, store):
 @slow
 @pytest.mark.parametrize("method", ["add", "add_async"])
 def test_more_calls_than_queue_max_may_wait_for_a_hand_over(fleet, store, pool, method):
-    # The calls wait at the second server. It offers them to the first, where they may come at once.
+    # The calls wait at the second server. Before that, they are forwarded to the first server,
+    # which needs a longer queue because many of them may arrive together.
     first, second = fleet.serve(Counter(store)), fleet.serve(Counter(store), queue_max=8)
     client = fleet.client(second.address, retries_max=0)
     where = client.proxy(Counter).where
