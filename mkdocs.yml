@@ -165,6 +165,7 @@ nav:
       - For contributors:
           - contributing.md
           - ARCHITECTURE.md
+          - internals.md
           - center/README.md
           - libevrpc/protocols/prpc/README.md
           - libevrpc/protocols/README.md

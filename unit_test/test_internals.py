@@ -1,4 +1,4 @@
-"""The internals of Python and of libraries still behave as ARCHITECTURE.md says that we need."""
+"""The internals of Python and of libraries still behave as docs/internals.md says we need."""
 
 import asyncio
 import concurrent.futures.thread

@@ -270,9 +270,8 @@ def find_module(name: str) -> Module | None:
 
 
 def listed_internals() -> list[tuple[list[str], ...]]:
-    """Return the names, the files and the tests in each row of the architecture's table."""
-    section = (ROOT / "ARCHITECTURE.md").read_text().partition("## Dependencies on internals")[2]
-    lines = section.partition("\n## ")[0].splitlines()
+    """Return the names, the files and the tests in each row of the table of internals."""
+    lines = (ROOT / "docs/internals.md").read_text().splitlines()
     rows = [line.split("|")[1:-1] for line in lines if line.startswith("|")][2:]
     return [
         tuple(re.findall(r"`([^`]+)`", cell) for cell in (names, files, tests))

@@ -1,6 +1,10 @@
 """Servers and channels that take the place of grpcio's. Only this package needs grpcio.
 
 The tests in unit_test/grpcio/differential run the same programs on grpcio and on this package.
+
+Both ends use the ordinary call path, through `RpcServer` (serving/) and `RpcClient` (calling/).
+installation.py puts them into the module `grpc`, for `install` and `libevrpc run`. private.py has
+the private names of grpcio that programs and libraries rely on.
 """
 
 from __future__ import annotations

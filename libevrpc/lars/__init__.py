@@ -1,4 +1,10 @@
-"""Lars: load balancing by module, for callers in any language. See docs/howto/lars.md."""
+"""Lars: load balancing by module, for callers in any language. See docs/howto/lars.md.
+
+reactor.py has the message servers, agent.py the agent, routes.py the route service with its sources
+(database.py, tagged.py), and reporter.py the reporter with its thresholds (alerts.py). The idle and
+overload queues are a balancer (libevrpc/balancing/overload.py). The frames are in
+libevrpc/protocols/lars/, and `lars://` targets in libevrpc/registry/backends/lars/.
+"""
 
 from __future__ import annotations
 

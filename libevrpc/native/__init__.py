@@ -5,6 +5,14 @@ attributes and methods and owns its state. Both are base classes: what is not ne
 is a method of the Python subclass, and so is written once.
 
 Without the GIL, the extension has only the codecs of frames and headers; native.h says why.
+
+A function that is marked `accelerated` has a C twin for its common case, which passes all others to
+Python. It saves calls of Python functions, which are expensive when a context switch has left the
+CPU's caches cold. A twin stays only if it saves 5 % of some realistic call, also under load.
+
+The C code reads no attribute that is private to one module, and decides nothing about errors or
+retries. If memory runs out during a read or a reply, only that connection ends. `make test-plane`
+compares the two implementations.
 """
 
 from __future__ import annotations

@@ -209,10 +209,20 @@ def wrong_in_page(page: Text) -> Iterator[str]:
                 yield f"{page.place(block.start(1) + given.start())}: no setting {given[1]}"
 
 
+def wrong_in_opening(note: Text) -> Iterator[str]:
+    """Yield the files that the opening text of a package names, and that do not exist."""
+    for found in MODULE.finditer(note.text):
+        if found[0] not in module_paths():
+            yield f"{note.place(found.start())}: no file {found[0]}"
+
+
 def main() -> int:
     """Print each wrong name; return the exit status."""
     faults = [fault for page in pages() for fault in (*wrong_names(page), *wrong_in_page(page))]
-    faults += [fault for note in notes() for fault in wrong_names(note)]
+    for note in notes():
+        faults += wrong_names(note)
+        if note.path.name == "__init__.py" and note.line == 1:
+            faults += wrong_in_opening(note)
     print("\n".join(faults), end="\n" if faults else "")
     return 1 if faults else 0
 

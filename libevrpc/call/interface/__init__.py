@@ -7,4 +7,8 @@ between new clients and old servers.
 
 JSON Schema would not do as this description. It does not show which fields a sender leaves out, or
 that Pydantic and msgspec write the same annotation differently.
+
+unions.py finds the member of an untagged union that gets a value. For `libevrpc breaking`,
+libevrpc/cli/versions.py gets descriptions from servers, modules and files, and
+libevrpc/cli/revisions.py from a copy of a Git revision.
 """

@@ -60,4 +60,7 @@ describing a service to people and tools (definitions.py, examples.py, json_sche
 
 `libevrpc.call.interface` predicts what two versions of a type make of each other's values. If you
 change a form, or which fields a sender leaves out, its description must follow.
+
+unit_test/encoding/test_typed_plans.py compares each plan with the general one, and
+test_typed_shortcuts.py does the same for the quick ways of Pydantic's models.
 """

@@ -8,8 +8,13 @@ Python and in C alike:
 - The engine's `decode`, `encode` and `respond` are skipped if the request `allows_shortcuts`. That
   flag is set a layer below, by `ServerEngine.decide_shortcuts`.
 - `CallTable.record` is skipped after a quick success, unless the call `needs_recording`.
+- `Session.on_bytes` skips the engine's parser and lock for a whole PRPC frame of an authenticated
+  peer that has no compression, attachment, checksum or stream. `Session.receive` recognises the
+  further heartbeats of a connection by their bytes, and answers them without engine and table.
 
-So a new rule in `screen` or `record` needs its condition in a function of this file. The flags are
+On its shortcut, `admit` starts inline and quick handlers itself, as `Executors.start` would.
+
+A new rule in `screen` or `record` needs its condition in a function of this file. The flags are
 stored, and code that changes an input calls `update_shortcut` of the policy, table or call.
 Add a case for the rule to unit_test/server/test_shortcuts.py, which compares both paths.
 """
