@@ -6,7 +6,7 @@ A `ClientCall` is one attempt on one connection. It passes through these states:
 
 - *New*: only its caller knows it. If `launch` refuses it, it is done at once.
 - *Unplaced*: the connection has as many calls in flight as it may. The call is in
-  `PendingCalls.calls`, so it can end like any other, but its request waits for a place.
+  `PendingCalls.calls`, so it can end like any other, but its request waits in `WaitingCalls`.
 - *In flight*: it is in `PendingCalls.calls`. Its request is sent, or queued until there is a
   socket with room for it.
 - *Taken*: a reply, its deadline, a cancellation or the end of the connection has removed it from
@@ -19,7 +19,6 @@ Meanwhile `CallStage` records what the thread of a blocking caller does; see `sh
 from __future__ import annotations
 
 import threading
-from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -30,6 +29,7 @@ from typing import Any, Protocol
 from libevrpc.call.deadlines import Deadlines
 from libevrpc.call.stream import ClientStream
 from libevrpc.channel.sleeping import ReaderWakeup
+from libevrpc.channel.waiting import WaitingCalls
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.native import accelerated, replaceable
@@ -40,9 +40,6 @@ from libevrpc.net.timers import Timer
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.events import Headers, Reply
 from libevrpc.system import system
-
-UNPLACED_MAX = 100_000
-"""Calls that may wait for a place on one connection; further ones fail."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -374,11 +371,10 @@ class PendingCalls(PendingCore):
     __slots__ = (
         "_calls_wait",
         "_deadlines",
-        "_kept_places",
-        "_missed_s",
         "_owner",
         "_timer",
-        "_unplaced",
+        "_waiting",
+        "_withdrawing",
         "places_lock",
         "read_arrived",
         "waiters",
@@ -394,12 +390,9 @@ class PendingCalls(PendingCore):
         self._deadlines = Deadlines(self.calls)
         self._timer: Timer | None = None
         self._calls_wait = calls_wait
-        # Each call has its request, and the instant at which its wait began. A plain dict would be
-        # slow to find its first key after many removals.
-        self._unplaced: OrderedDict[ClientCall, tuple[Sized, float]] = OrderedDict()
-        self._missed_s = 0.0  # the longest wait for a place of a call that has then expired
+        self._waiting: WaitingCalls[ClientCall] = WaitingCalls()
+        self._withdrawing = 0  # calls that have ended, whose server does not know that yet
         self.places_lock = threading.RLock()
-        self._kept_places: list[None] = []  # a counter that needs no lock
 
     def send(self, call: ClientCall, frame: Sized) -> bool:
         """See `PendingOwner`."""
@@ -409,8 +402,8 @@ class PendingCalls(PendingCore):
         """Fail a call that `launch` could not send; return the result of `launch`."""
         if at_limit:
             text = f"{self.calls_max} calls are in flight to {self._owner.peer} already"
-            if len(self._unplaced) >= UNPLACED_MAX:
-                text += f", and {UNPLACED_MAX} wait for a place"
+            if self._waiting.is_full():
+                text += f", and {len(self._waiting.calls)} wait for a place"
             call.failure = CallFailure(Errno.LIMIT, text, sent=False)
         elif self.take(call):
             call.failure = self._owner.send_failure()
@@ -430,10 +423,8 @@ class PendingCalls(PendingCore):
         """Remove a call; return False if another thread already did."""
         with self.places_lock:  # a call that is just getting its place is sent first
             taken = self.calls.pop(call.correlation_id, None) is not None
-            waiting = self._unplaced.pop(call, None)
-            if self._unplaced and monotonic_s() >= call.deadline_s:
-                waited_s = call.unplaced_s if waiting is None else call.deadline_s - waiting[1]
-                self._missed_s = max(self._missed_s, waited_s)
+            if self._waiting.calls:
+                self._waiting.end(call, call.deadline_s, call.unplaced_s, monotonic_s())
         self.offer_places()
         return taken
 
@@ -479,7 +470,7 @@ class PendingCalls(PendingCore):
     @property
     def in_flight(self) -> int:
         """How many of `calls` have a place."""
-        return len(self.calls) - len(self._unplaced)
+        return len(self.calls) - len(self._waiting.calls)
 
     def launch_at_limit(self, call: ClientCall, frame: Sized | None) -> bool:
         """Do `launch` while all places are taken, or promised to the calls that wait."""
@@ -496,18 +487,16 @@ class PendingCalls(PendingCore):
     def may_wait(self, call: ClientCall) -> bool:
         """Return True if a call that finds no place waits for one."""
         has_waiting_caller = call.waits_for_room or call.in_broadcast
-        return self._calls_wait and has_waiting_caller and len(self._unplaced) < UNPLACED_MAX
+        return self._calls_wait and has_waiting_caller and not self._waiting.is_full()
 
     def wait_for_place(self, call: ClientCall, frame: Sized) -> bool:
         """Let a call that is entered wait; return False if the connection takes no more calls."""
         with self.places_lock:
             if call.correlation_id not in self.calls:
                 return True  # the thread that has taken the call ends it
-            is_first = not self._unplaced
-            if is_first:
-                self._missed_s = 0.0
+            is_first = not self._waiting.calls
             call.unplaced = True
-            self._unplaced[call] = (frame, monotonic_s())
+            self._waiting.add(call, frame, call.deadline_s, monotonic_s())
         if is_first:  # a place may have become free before `needs_places` is set
             self.loop.post(self._give_places)
         # A thread that ends or retires the connection says so before it looks for calls.
@@ -516,7 +505,7 @@ class PendingCalls(PendingCore):
     def unplaced_calls(self) -> list[ClientCall]:
         """Return the calls that wait for a place, the oldest first."""
         with self.places_lock:
-            return list(self._unplaced)
+            return list(self._waiting.calls)
 
     @contextmanager
     def keeping_place(self) -> Iterator[None]:
@@ -524,11 +513,13 @@ class PendingCalls(PendingCore):
 
         Otherwise the next request could pass that notice, and the server would refuse it.
         """
-        self._kept_places.append(None)
+        with self.places_lock:
+            self._withdrawing += 1
         try:
             yield
         finally:
-            self._kept_places.pop()
+            with self.places_lock:
+                self._withdrawing -= 1
             self.offer_places()
 
     def offer_places(self) -> None:
@@ -538,33 +529,22 @@ class PendingCalls(PendingCore):
             self.loop.post(self._give_places)
 
     def _give_places(self) -> None:
-        """Send unplaced calls while there are places. Loop thread."""
+        """Send the calls that `WaitingCalls` chooses, while there is room. Loop thread."""
         while True:
             with self.places_lock:
-                self.needs_places = bool(self._unplaced)  # before the places are counted
-                places = self._owner.count_places(self.in_flight) + len(self._kept_places)
-                if not self._unplaced or places >= self.calls_max:
+                self.needs_places = bool(self._waiting.calls)  # before the places are counted
+                used = self._owner.count_places(self.in_flight) + self._withdrawing
+                if (chosen := self._waiting.decide(self.calls_max - used, monotonic_s())) is None:
                     return
-                now_s = monotonic_s()
-                call, (frame, since_s) = self._unplaced.popitem(last=self._is_overloaded(now_s))
-                if now_s >= call.deadline_s or call.correlation_id not in self.calls:
+                call, frame, waited_s = chosen
+                if frame is None or call.correlation_id not in self.calls:
                     continue  # its timer or its thread is about to end it
                 call.unplaced = False
-                call.unplaced_s = now_s - since_s
+                call.unplaced_s = waited_s
                 if self._owner.send(call, frame):
                     continue
                 call.unplaced = True
             self.settle(call, self._owner.send_failure())
-
-    def _is_overloaded(self, now_s: float) -> bool:
-        """Return True if the next place goes to the newest call instead of the oldest one.
-
-        Once waiting makes calls expire, the oldest would get each place just before its deadline.
-        The expiry of a call with much less time shows no overload.
-        """
-        oldest, (_, since_s) = next(iter(self._unplaced.items()))
-        timeout_s = oldest.deadline_s - since_s
-        return min(self._missed_s, now_s - since_s) > timeout_s / 2
 
     # -- deadlines: loop thread ---------------------------------------------------------
 

@@ -9,7 +9,7 @@ import pytest
 
 from libevrpc import native
 from libevrpc.call import nested
-from libevrpc.channel import pending
+from libevrpc.channel import waiting
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionOptions
@@ -31,7 +31,7 @@ pytestmark = [
 
 ENDPOINT = Endpoint("peer", 1)
 ONE_PLACE = ConnectionOptions(MessageLimits(), calls_max=1, unsent_bytes_max=1000)
-PLACES = "channel/pending", "channel/short_connections"
+PLACES = "channel/pending", "channel/waiting", "channel/short_connections"
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_two_calls_do_not_share_the_last_place(race, loop):
 
 
 def test_two_calls_do_not_share_the_last_place_among_those_that_wait(race, loop, monkeypatch):
-    monkeypatch.setattr(pending, "UNPLACED_MAX", 1)
+    monkeypatch.setattr(waiting, "WAITING_MAX", 1)
     monkeypatch.setattr(ClientCall, "waits_for_room", True)
     options = replace(ONE_PLACE, calls_wait=True)
     for _ in race.schedules(*PLACES):

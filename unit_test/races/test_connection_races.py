@@ -30,6 +30,7 @@ TIMEOUT_S = 1 / 128
 """It is so short that no heartbeat makes the loop the reader, which would hide a lost wake-up."""
 READER = "channel/shared_reader"
 PENDING = "channel/pending"
+WAITING = "channel/waiting"
 CONNECTION = "channel/connection"
 
 
@@ -261,7 +262,7 @@ def narrow_line(race, loop, monkeypatch):
 def test_a_call_that_begins_to_wait_as_a_place_becomes_free_gets_it(
     race, narrow_line, start, kind, ending
 ):
-    for _ in race.schedules(PENDING):
+    for _ in race.schedules(PENDING, WAITING):
         with narrow_line() as line:
             call = line.future()
             endings = {
@@ -275,7 +276,7 @@ def test_a_call_that_begins_to_wait_as_a_place_becomes_free_gets_it(
 
 @pytest.mark.parametrize("ending", [Errno.CLOSED, Errno.STOPPING])
 def test_a_call_that_begins_to_wait_at_the_end_fails_once(race, narrow_line, start, ending):
-    for _ in race.schedules(PENDING, CONNECTION):
+    for _ in race.schedules(PENDING, WAITING, CONNECTION):
         with narrow_line() as line:
             line.future()
             line.take_requests()
@@ -292,7 +293,7 @@ def test_a_place_is_given_only_after_the_server_was_told_of_a_cancel(
         placed.append([each for each in connection.pending.calls.values() if not each.unplaced])
 
     monkeypatch.setattr(Connection, "_withdraw", withdraw)
-    for _ in race.schedules(PENDING):
+    for _ in race.schedules(PENDING, WAITING):
         with narrow_line() as line:
             placed = []
             call = line.future()
