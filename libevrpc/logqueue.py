@@ -143,9 +143,8 @@ class LogQueue(logging.Handler):
         lost (int): the number of lines dropped so far.
     """
 
-    # The standard library's `QueueHandler` and `QueueListener` are slower
-    # (tools/bench/logqueue.py), print a traceback for each line that does not fit into the queue,
-    # and wait without a limit for an output that is stuck.
+    # The standard library's `QueueHandler` and `QueueListener` are slower, print a traceback for
+    # each line that does not fit into the queue, and wait without a limit for a stuck output.
 
     def __init__(
         self, sink: LogSink | None = None, *, lines_max: int = LINES_MAX, close_s: float = CLOSE_S
