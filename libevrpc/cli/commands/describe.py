@@ -9,13 +9,15 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+
 from libevrpc.call.interface.format import Service, write_interface
 from libevrpc.cli.arguments import add_client_arguments, add_target
 from libevrpc.cli.declarations import names_object
-from libevrpc.cli.descriptions import named
+from libevrpc.cli.descriptions import named, pool_of
 from libevrpc.cli.output import ExitStatus, print_json, print_line
-from libevrpc.cli.schema import Schema
 from libevrpc.cli.versions import INTERFACE_KEY, Survey, shown_groups, survey
+from libevrpc.encoding.proto_schema import ProtoSchema
 from libevrpc.encoding.values import load_json
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 from libevrpc.gen.internal_pb2 import MethodDescription, ServiceDescription
@@ -49,12 +51,14 @@ def run(given: argparse.Namespace) -> ExitStatus:
     found = survey(given.target, given)
     _warn(found)
     services: dict[str, ServiceDescription] = {}
-    known: dict[str, Schema] = {}
+    known: dict[str, ProtoSchema] = {}
     types: dict[str, str] = {}  # of typed services
-    schemas: dict[int, Schema] = {}
+    schemas: dict[int, ProtoSchema] = {}
     for first, *_ in found.versions.values():
         if id(first.response) not in schemas:
-            schemas[id(first.response)] = Schema(first.response.files)
+            files = first.response.files
+            pool_of(files)  # raises `RpcError` for damaged files
+            schemas[id(first.response)] = ProtoSchema(map(FileDescriptorProto.FromString, files))
         schema, each = schemas[id(first.response)], first.described
         known = dict.fromkeys(schema.parts, schema) | known
         services[each.name] = each
@@ -93,7 +97,7 @@ def _warn(found: Survey) -> None:
 def _text_of(
     names: list[str],
     services: dict[str, ServiceDescription],
-    known: dict[str, Schema],
+    known: dict[str, ProtoSchema],
     types: dict[str, str],
 ) -> tuple[list[str], dict[str, Any]]:
     """Return the lines that define these names, and a request for each method among them."""

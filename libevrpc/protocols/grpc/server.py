@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.clock import monotonic_s
@@ -10,7 +10,7 @@ from libevrpc.encoding.compress import CompressType, compress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.pieces import LONG_BYTES
 from libevrpc.observe.lost_metadata import warn_of_lost_metadata
-from libevrpc.protocols.arrival import ArrivalLimit
+from libevrpc.protocols.arrival import Arrival, ArrivalLimit
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import (
     STOPPING,
@@ -31,7 +31,6 @@ from libevrpc.protocols.events import (
     StreamEnd,
 )
 from libevrpc.protocols.grpc import builtin
-from libevrpc.protocols.grpc.expiry import late_requests, stalled_responses
 from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING,
     ACCEPT_ENCODING_OF_OTHERS,
@@ -286,7 +285,7 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
 
     def expire_streams(self, now_s: float, arrival: ArrivalLimit | None, stall_s: float) -> None:
         """See `ServerEngine`."""
-        late = late_requests(self, self._arriving, now_s, None if self.holds_window else arrival)
+        late = _late_requests(self, self._arriving, now_s, None if self.holds_window else arrival)
         text = "the request took too long to arrive (half_request_timeout_s)"
         # The calls are ended only now, because the end of one may open the window of another.
         for call in late:
@@ -297,7 +296,7 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
                 self._send_error(call, error)
             else:
                 self.fail_call(call, error)
-        for call in stalled_responses(self, now_s, stall_s):
+        for call in _stalled_responses(self, now_s, stall_s):
             self._abandon(call, ErrorCode.CANCEL)
 
     # -- the end of a call --------------------------------------------------------------
@@ -513,3 +512,47 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
         trailers = _OK if error is None else encode_fields(write_status(error))
         if (call := self.open_streams.get(stream_id)) is not None:  # else the connection is broken
             self._finish(call, trailers, error)
+
+
+def _late_requests(
+    engine: GrpcEngine[IncomingCall],
+    arriving: Iterable[IncomingCall],
+    now_s: float,
+    limit: ArrivalLimit | None,
+) -> list[IncomingCall]:
+    """Return the calls whose request is incomplete after the time that `limit` gives it.
+
+    Messages share the link and may take long turns, so the progress of one counts for all.
+    The time in which a request waits for the server's window does not count. The messages of a
+    stream may take their time, unless other calls wait for their room.
+    """
+    timed = dict.fromkeys(arriving)
+    if engine.waiting_for_room:
+        timed |= engine.long_calls
+    late = []
+    for call in timed:
+        if call.arrival is None or limit is None or call in engine.waiting_for_room:
+            call.arrival = Arrival(now_s, engine.collected_bytes)
+        elif call.arrival.is_late(limit, now_s, engine.collected_bytes):
+            late.append(call)
+    return late
+
+
+def _stalled_responses(
+    engine: GrpcEngine[IncomingCall], now_s: float, stall_s: float
+) -> Iterator[IncomingCall]:
+    """Yield the calls whose response has waited for the client's window for `stall_s`."""
+    # With open windows, only the socket holds responses back, and the connection times that.
+    waiting = list(engine.blocked_streams)
+    if engine.connection_window <= 0:
+        waiting += engine.sendable_streams
+    for call in waiting:
+        # A response that only waits for its turn is not stalled while the others move.
+        turns = 0 if call in engine.blocked_streams else engine.turns_taken
+        progress = call.unsent_bytes, turns
+        is_whole_response = call.ending is not None and not call.streams
+        if call.progress != progress:
+            call.progress = progress
+            call.progressed_s = now_s
+        elif is_whole_response and now_s - call.progressed_s >= stall_s:
+            yield call
