@@ -96,7 +96,7 @@ _KINDS: tuple[type[Any], ...] = (
 )
 """The number of a kind is its position here, so new kinds are added at the end."""
 RECENT_KINDS = _KINDS[15:17]
-"""Centers of version 6495a93 cannot read these, and drop the messages after them in a batch.
+"""Centers older than 0.1.0 cannot read these, and drop the messages after them in a batch.
 The later kinds go only to centers that read them."""
 _NUMBER_OF = {kind: number for number, kind in enumerate(_KINDS)}
 _BULK_NUMBERS = {_NUMBER_OF[messages.Forward], _NUMBER_OF[messages.Alive]}
