@@ -19,6 +19,7 @@ __all__: list[str] = []  # programs set a setting or a variable, and import noth
 
 Edition = Literal["0.2", "0.3", "0.4"]
 EDITIONS: tuple[Edition, ...] = get_args(Edition)
+"""The oldest comes first."""
 DEFAULT_EDITION: Edition = "0.3"
 """No rule holds in this edition: each row describes a difference from it."""
 VARIABLE = "LIBEVRPC_COMPAT"
@@ -33,7 +34,7 @@ class Difference(NamedTuple):
         rule: what happens where the rule holds.
         otherwise: what happens elsewhere.
         advice: what a program changes when it moves from the older behaviour to the newer one.
-        edition: the edition that has the rule, if any does.
+        edition: of the editions that have the rule, the nearest to the default; empty for none.
         release: the newest value of `LIBEVRPC_COMPAT` that turns the rule on, if any does.
         is_silent: a program that relies on the older behaviour gets no error.
     """
@@ -49,7 +50,12 @@ class Difference(NamedTuple):
 
 
 class Rule(Enum):
-    """A behaviour that differs from that of the default edition."""
+    """A behaviour that differs from that of the default edition.
+
+    Attributes:
+        editions: those that have the rule. Later editions keep a new rule, and earlier ones have
+            an old rule too.
+    """
 
     # -- edition 0.4 --------------------------------------------------------------------
 
@@ -354,6 +360,13 @@ class Rule(Enum):
         is_silent=True,
     )
 
+    def __init__(self, *_: object) -> None:
+        self.editions: tuple[Edition, ...] = ()
+        if self.value.edition:
+            at = EDITIONS.index(self.value.edition)
+            is_new = at > EDITIONS.index(DEFAULT_EDITION)
+            self.editions = EDITIONS[at:] if is_new else EDITIONS[: at + 1]
+
     def holds(self, edition: str = "") -> bool:
         """Return True if this rule applies to a server or client with the setting `edition`.
 
@@ -364,7 +377,7 @@ class Rule(Enum):
         """
         row = self.value
         assert edition or not row.edition, f"{self.name} depends on the edition"
-        if row.edition and row.edition == edition:
+        if edition in self.editions:
             return True
         return bool(row.release) and row.release in kept_releases()
 

@@ -145,7 +145,7 @@ def default_text(section: str, setting: dataclasses.Field[object]) -> str:
     default = value_text(setting.name, setting.default)
     shown = f"`{default}`" if default else "empty"
     if switch := compat.SWITCHES.get(section, {}).get(setting.name):
-        return f"`true` in edition {switch.value.edition}, otherwise {shown}"
+        return f"`true` in edition {' or '.join(switch.editions)}, otherwise {shown}"
     return shown
 
 
@@ -197,7 +197,8 @@ def rules_table(version: str) -> str:
     rows = [each for each in rows if (each.edition or each.release) == version]
     is_edition = version in compat.EDITIONS
     holds = f"In edition {version}" if is_edition else "With the variable"
-    advice = "To adopt it" if version > compat.DEFAULT_EDITION else "To do without it"
+    is_new = version in compat.EDITIONS[compat.EDITIONS.index(compat.DEFAULT_EDITION) :]
+    advice = "To adopt it" if is_new else "To do without it"
     lines = ["", f"| Case | Set it for | {holds} | By default | {advice} |", "| --- " * 5 + "|"]
     for row in rows:
         case = f"**Silent.** {row.case}" if row.is_silent else row.case

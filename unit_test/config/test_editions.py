@@ -56,7 +56,24 @@ def test_edition_0_2_is_the_variable_and_two_further_rules(monkeypatch):
 def test_code_asks_for_each_rule_and_never_for_a_version():
     code = "".join(each.read_text() for each in (ROOT / "libevrpc").rglob("*.py"))
     assert [each.name for each in Rule if f"Rule.{each.name}" not in code] == []
-    assert not re.findall(r"edition (?:[=!<>]=?|in) [\"(]0|holds\(\"", code)
+    for folder in ("center", "tools"):
+        code += "".join(each.read_text() for each in (ROOT / folder).rglob("*.py"))
+    comparisons = r'edition (?:[=!<>]=?|in|not in) [({\[]?"0.*|[<>]=? [\w.]*_EDITION.*|holds\(".*'
+    assert not re.findall(comparisons, code), "ask a Rule of libevrpc/compat.py whether it holds"
+
+
+@pytest.mark.parametrize(("made_up", "like"), [("0.1", "0.2"), ("0.5", "0.4"), ("0.10", "0.4")])
+def test_an_edition_has_the_rules_between_itself_and_the_default(made_up, like, monkeypatch):
+    monkeypatch.delenv("LIBEVRPC_COMPAT", raising=False)
+    source = (ROOT / "libevrpc/compat.py").read_text()
+    more = 'Edition = Literal["0.1", "0.2", "0.3", "0.4", "0.5", "0.10"]'
+    source = re.sub(r"(?m)^Edition = .*", more, source)
+    source = source.replace('edition="0.4"', 'edition="0.10"', 1)
+    exec(source, names := {"__name__": "compat"})
+    expected = {each.name for each in rules_in(like)}
+    if made_up == "0.5":
+        expected.remove(next(iter(Rule)).name)  # This row now belongs to a later edition.
+    assert {each.name for each in names["Rule"] if each.holds(made_up)} == expected
 
 
 # -- the setting ------------------------------------------------------------------------------
