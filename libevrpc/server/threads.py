@@ -7,7 +7,7 @@ import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 
 from libevrpc.call.binding import Binding
 from libevrpc.clock import monotonic_s
@@ -18,6 +18,7 @@ from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server import process_settings
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import ServerCall, running_call
+from libevrpc.server.calls.history import Counted
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.connection.session import Session
 from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
@@ -309,7 +310,10 @@ class ServerThreads:
         pool = self.pool
         dispatch_thread = self._dispatch_thread
         per_loop = tuple(len(thread.sessions) for thread in pool)
-        endings = [thread.calls.history.endings for thread in pool]
+        counted = {
+            name: sum(thread.calls.history.counts[name] for thread in pool)
+            for name in get_args(Counted)
+        }
         return ServerStatistics(
             connections=sum(per_loop),
             accepted=sum(thread.accepted for thread in pool),
@@ -320,16 +324,12 @@ class ServerThreads:
             ),
             waiting=self._workers.backlog,
             calls=sum(thread.calls.calls for thread in pool),
-            failed=sum(each["failed"] for each in endings),
-            refused=sum(each["refused"] for each in endings),
-            expired=sum(each["expired"] for each in endings),
-            cancelled=sum(each["cancelled"] for each in endings),
             connections_per_loop=per_loop,
             worker_threads=self._workers.threads,
             worker_busy_s=self._workers.busy_s + sum(each.loop.poller.busy_s for each in pool),
             methods=methods.statistics(),
-            moved=sum(each["moved"] for each in endings),
             unfinished=sum(len(thread.calls.unfinished) for thread in pool),
+            **counted,
         )
 
 

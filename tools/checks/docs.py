@@ -1,5 +1,7 @@
 """Check that pages and docstrings name only files, settings, flags and links that exist.
 
+Each metric also needs its row in the reference.
+
 python tools/checks/docs.py     exit 1 and one line for each name that is wrong
 """
 
@@ -55,6 +57,7 @@ EXAMPLES = {"get_count", "long_name"}
 MONITORS = (
     "center/monitoring/monitor.py",
     "libevrpc/server/monitoring/monitor.py",
+    "libevrpc/server/monitoring/statistics.py",
     "libevrpc/server/keys/monitoring.py",
     "libevrpc/server/keys/values.py",
     "libevrpc/net/expiry.py",
@@ -63,9 +66,9 @@ MONITORS = (
 COMPOSED_METRICS = (
     *(f"center_service_{x}_per_second" for x in ("calls", "errors", "faults")),
     "center_service_clients",
-    *(f"server_connections_{x}_total" for x in ("accepted", "overflowed", "timed_out")),
 )
 """The metrics whose names those files put together from parts."""
+METRICS_PAGE = "docs/reference/metrics.md"
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +219,13 @@ def wrong_in_opening(note: Text) -> Iterator[str]:
             yield f"{note.place(found.start())}: no file {found[0]}"
 
 
+def missing_rows(page: str) -> Iterator[str]:
+    """Yield a line for each metric that has no row in the text of its page."""
+    for name in sorted(metrics()):
+        if f"| `{name}` |" not in page:
+            yield f"{METRICS_PAGE}: add a row for the metric {name}"
+
+
 def main() -> int:
     """Print each wrong name; return the exit status."""
     faults = [fault for page in pages() for fault in (*wrong_names(page), *wrong_in_page(page))]
@@ -223,6 +233,7 @@ def main() -> int:
         faults += wrong_names(note)
         if note.path.name == "__init__.py" and note.line == 1:
             faults += wrong_in_opening(note)
+    faults += missing_rows((ROOT / METRICS_PAGE).read_text())
     print("\n".join(faults), end="\n" if faults else "")
     return 1 if faults else 0
 

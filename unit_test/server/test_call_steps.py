@@ -50,7 +50,7 @@ def test_one_timer_serves_all_deadlines_in_their_order(lone):
         assert not call.ended
         lone.fire_timer()
     assert [each.errno for each in lone.answers] == [Errno.TIMED_OUT] * 3
-    assert (lone.timers, lone.history.endings) == ([], {"expired": 3})
+    assert (lone.timers, lone.history.counts) == ([], {"expired": 3})
 
 
 @pytest.mark.parametrize("tidy", [LoneTable.fire_timer, lambda lone: lone.table.free_memory()])
@@ -134,7 +134,7 @@ def test_a_cancel_near_the_deadline_counts_as_a_timeout(world, lone, after_s, en
     call = lone.admit(timeout_ms=10_000)
     world.advance(after_s)
     assert [lone.table.cancel_call(call), lone.table.cancel_call(call)] == [True, False]
-    assert (lone.history.endings, lone.history.faults) == ({ending: 1}, faults)
+    assert (lone.history.counts, lone.history.faults) == ({ending: 1}, faults)
     assert lone.history.failed[0].stages_s == about((after_s, 0, 0))
 
 
@@ -145,7 +145,7 @@ def test_an_expired_stream_is_a_fault_only_if_it_has_never_started(world):
     assert lone.history.faults == 0
     admit()
     lone.reach_deadline()
-    assert (lone.history.endings, lone.history.faults) == ({"expired": 2}, 1)
+    assert (lone.history.counts, lone.history.faults) == ({"expired": 2}, 1)
 
 
 def test_neither_a_late_mistake_nor_an_early_interruption_is_a_fault(world, lone):
@@ -153,7 +153,7 @@ def test_neither_a_late_mistake_nor_an_early_interruption_is_a_fault(world, lone
     world.advance(0.95)
     lone.run(raising(RpcError(StatusCode.NOT_FOUND, "none")), late)
     lone.table.finish(lone.admit(), Interruption(StatusCode.UNAVAILABLE, "stopped"))
-    assert (lone.history.endings, lone.history.faults) == ({"failed": 1, "cancelled": 1}, 0)
+    assert (lone.history.counts, lone.history.faults) == ({"failed": 1, "cancelled": 1}, 0)
 
 
 def test_a_slow_call_is_listed_with_the_time_of_each_stage(world, lone):
@@ -235,7 +235,7 @@ def test_a_reply_without_room_is_replaced_and_is_no_fault(lone):
     lone.respond_by_engine = lambda request, outcome: False
     lone.run()
     assert lone.answers[1].errno == STATUS_ERRNO_BASE + StatusCode.RESOURCE_EXHAUSTED
-    assert (lone.history.endings, lone.history.faults) == ({"failed": 1}, 0)
+    assert (lone.history.counts, lone.history.faults) == ({"failed": 1}, 0)
 
 
 def test_a_handler_cannot_send_a_number_that_invites_a_repeat(lone):

@@ -33,7 +33,7 @@ def test_the_pages_add_up_the_processes(monkeypatch):
         families = joined_families({n: each.families() for n, each in enumerate(pages, 1)})
         rows = [ProcessRow(1, 10, "first", "SERVING", 0, 0, 0)]
         packed = msgpack.packb(replace(total, families=families, processes=rows).packed())
-        return Figures.unpacked(msgpack.unpackb(packed, use_list=False), total.counts.unfinished)
+        return Figures.unpacked(msgpack.unpackb(packed, use_list=False), {})
 
     monkeypatch.setattr(page_maker, "AGE_MAX_S", 0.0)
     broken, settings = False, {"concurrency_max": "4"}

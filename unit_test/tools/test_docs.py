@@ -60,6 +60,14 @@ def test_what_does_not_exist_is_named(text: str, fault: str) -> None:
     assert fault in faults(text)
 
 
+def test_a_metric_without_a_row_is_named() -> None:
+    page = (check_docs.ROOT / check_docs.METRICS_PAGE).read_text()
+    without = page.replace("| `libevrpc_server_calls_moved_total` |", "")
+    assert [*check_docs.missing_rows(without)] == [
+        "docs/reference/metrics.md: add a row for the metric libevrpc_server_calls_moved_total"
+    ]
+
+
 def test_generated_files_are_up_to_date_and_follow_the_settings(monkeypatch) -> None:
     assert all(path.read_text() == text for path, text in gen_config.wanted_files())
     monkeypatch.setattr(gen_config, "value_text", lambda name, value: "another default")

@@ -57,7 +57,7 @@ def count_end(history: CallHistory, call: ServerCall, outcome: Outcome) -> None:
     if isinstance(outcome, RpcError):
         call.missed_deadline = call.expired_at_caller or _is_overdue(call, outcome, now_s)
     if isinstance(outcome, Moved):
-        history.add_move()
+        history.count("moved")
         call.failed = True  # so that a limiter does not take its time for that of a run
     elif isinstance(outcome, Refusal):
         call.failed = True

@@ -14,8 +14,9 @@ from libevrpc.server.services.methods import MethodEntry
 KEPT = 50
 TEXT_CHARS_MAX = 300
 
-Ending = Literal["failed", "refused", "expired", "cancelled", "moved"]
-"""The counters of `ServerStatistics` for calls without a result."""
+Ending = Literal["failed", "refused", "expired", "cancelled"]
+Counted = Literal[Ending, "moved"]
+"""The fields of `ServerStatistics` that histories count."""
 
 
 class Stages(NamedTuple):
@@ -45,8 +46,8 @@ class CallHistory:
     """See the module. Thread-safe.
 
     Attributes:
-        endings: how many calls had each ending.
-        errors: the same calls by service, method and status.
+        counts: of each ending, and of each other event.
+        errors: the calls with an `Ending`, by service, method and status.
         refusals: the refused ones by service and method.
         faults: how many of the errors count against the server.
         failures: those that can be symptoms of trouble.
@@ -55,7 +56,7 @@ class CallHistory:
     def __init__(self) -> None:
         self.slow: deque[PastCall] = deque(maxlen=KEPT)
         self.failed: deque[PastCall] = deque(maxlen=KEPT)
-        self.endings: Counter[Ending] = Counter()
+        self.counts: Counter[Counted] = Counter()
         self.errors: Counter[tuple[str, str, str]] = Counter()
         self.refusals: Counter[tuple[str, str]] = Counter()
         self.faults = 0
@@ -89,16 +90,16 @@ class CallHistory:
         call = PastCall(monotonic_s(), name, peer, stages_s, code, text, error.origin)
         with self._lock:
             self.failed.append(call)
-            self.endings[ending] += 1
+            self.counts[ending] += 1
             self.errors[service, method, code] += 1
             self.faults += fault
             if ending == "refused":
                 self.refusals[service, method] += 1
 
-    def add_move(self) -> None:
-        """Count a call that has gone to another process, which is no error."""
+    def count(self, event: Counted) -> None:
+        """Count an event that is no error."""
         with self._lock:
-            self.endings["moved"] += 1
+            self.counts[event] += 1
 
     def after_fork(self) -> None:
         """Replace the lock in a forked child: its holder may be in the parent."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from dataclasses import astuple, dataclass, field, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import astuple, dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
 from libevrpc.observe.metrics import Family, Histogram
@@ -13,6 +13,9 @@ from libevrpc.server.services.handler_times import MethodStatistics
 
 STATES = ("SERVING", "DRAINING", "REGISTERING", "NOT_READY", "STOPPING", "STARTING", "UNREACHABLE")
 """Of a process. Several together have the first one that any of them has."""
+_BY_POSITION = 16
+"""Release 0.3.0 has so many fields of `ServerStatistics`. All later ones travel by name."""
+_BY_NAME = [each.name for each in fields(ServerStatistics)[_BY_POSITION:]]
 
 
 class MethodFigures(NamedTuple):
@@ -76,28 +79,37 @@ class Figures:
     stuck: int = 0
 
     def packed(self) -> tuple[Any, ...]:
-        """Return them in the types of msgpack, except for `counts.unfinished` and `stuck`.
+        """Return the part that travels by position, in the types of msgpack.
 
-        A parent spawns children of a newer release after an upgrade, and the parents of 0.3.0 read
-        exactly these values. So a further counter travels in a message of its own.
+        It must never change: after an upgrade or a rollback, a parent spawns children of another
+        release, and each reads exactly these values.
         """
         tables = list(self.methods.items()), list(self.errors.items())
-        return astuple(self.counts)[:-1], self.state, *tables, self.families, self.processes
+        counts = astuple(self.counts)[:_BY_POSITION]
+        return counts, self.state, *tables, self.families, self.processes
+
+    def messages_ahead(self) -> Sequence[tuple[str, Any]]:
+        """Return the messages with all further counters. Release 0.4.0 reads only the first two."""
+        counters = {name: getattr(self.counts, name) for name in _BY_NAME}
+        return ("unfinished", self.counts.unfinished), ("stuck", self.stuck), ("counters", counters)
 
     @classmethod
-    def unpacked(cls, values: tuple[Any, ...], unfinished: int, stuck: int = 0) -> Figures:
-        """Return the figures that `packed` has returned, after msgpack has read them as tuples."""
+    def unpacked(cls, values: tuple[Any, ...], by_name: Mapping[str, Any]) -> Figures:
+        """Return the figures of `packed`, which msgpack has read as tuples, and of their messages.
+
+        A counter that only one of the two releases has is zero, or is left out.
+        """
         (*counters, times, moved), state, methods, errors, families, processes = values
         counters += tuple(MethodStatistics(*each) for each in times), moved
-        counts = ServerStatistics(*counters)
+        counts = ServerStatistics(*counters, **{name: by_name.get(name, 0) for name in _BY_NAME})
         return cls(
-            replace(counts, unfinished=max(unfinished, counts.in_flight)),
+            replace(counts, unfinished=max(counts.unfinished, counts.in_flight)),
             state,
             {name: MethodFigures(*each) for name, each in methods},
             dict(errors),
             [Family(*each) for each in families],
             [ProcessRow(*each) for each in processes],
-            stuck,
+            by_name.get("stuck", 0),
         )
 
     def ended(self) -> Figures:

@@ -20,7 +20,7 @@ from libevrpc.server.calls.overload import DeadlineLimiter
 from libevrpc.server.membership.registration import Standing
 from libevrpc.server.monitoring.figures import Figures, MethodFigures, ProcessRow
 from libevrpc.server.monitoring.running import ASYNCIO_LOOP, LEFT_OUT, LISTED_MAX, RunningCall
-from libevrpc.server.monitoring.statistics import ServerStatistics
+from libevrpc.server.monitoring.statistics import METRICS, ServerStatistics
 from libevrpc.server.monitoring.totals import bucket_bound_s
 from libevrpc.server.monitoring.watch import StuckWatch
 from libevrpc.server.thread_pool import PoolThread
@@ -248,19 +248,14 @@ class Monitor:
         yield Metric("gauge", "server_concurrency_limit", "Calls allowed at once", by, limits)
         yield Metric("gauge", "server_connections", "Open connections", ("loop",), loops)
         yield Metric("gauge", "server_limit", "Values of settings", ("setting",), settings)
-        for name in ("accepted", "overflowed", "timed_out"):
-            yield single(f"server_connections_{name}_total", "Connections", getattr(counts, name))
+        for name, (metric, text) in METRICS.items():
+            yield single(metric, text, getattr(counts, name))
         yield single(
             "server_ready",
             "0: drained, not ready, not yet registered or stopping",
             figures.state == "SERVING",
         )
-        yield single("server_calls_waiting", "Calls that wait for a worker", counts.waiting)
-        yield single("server_calls_unfinished", "Calls that a stop waits for", counts.unfinished)
         yield single("server_calls_stuck", "Stuck handlers and blocked loops", figures.stuck)
-        yield single("server_calls_moved_total", "Calls sent to an idle process", counts.moved)
-        yield single("server_worker_threads", "Workers started", counts.worker_threads)
-        yield single("server_worker_busy_seconds_total", "Time in calls", counts.worker_busy_s)
 
 
 def _limit_of(limiter: Limiter | None) -> int | None:

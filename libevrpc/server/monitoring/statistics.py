@@ -92,6 +92,22 @@ class ServerStatistics:
         return max(0, self.calls - self.in_flight - without_result)
 
 
+METRICS = {
+    "accepted": ("server_connections_accepted_total", "Connections"),
+    "overflowed": ("server_connections_overflowed_total", "Connections"),
+    "timed_out": ("server_connections_timed_out_total", "Connections"),
+    "waiting": ("server_calls_waiting", "Calls that wait for a worker"),
+    "worker_threads": ("server_worker_threads", "Workers started"),
+    "worker_busy_s": ("server_worker_busy_seconds_total", "Time in calls"),
+    "moved": ("server_calls_moved_total", "Calls sent to an idle process"),
+    "unfinished": ("server_calls_unfinished", "Calls that a stop waits for"),
+}
+"""The name and the help text on /metrics of each field that needs no labels.
+
+A name that ends in `_total` is a counter. The others are gauges, which end with their process.
+"""
+
+
 def summed(parts: Sequence[ServerStatistics]) -> ServerStatistics:
     """Return the statistics of several processes together."""
     values: dict[str, Any] = {
@@ -105,16 +121,10 @@ def summed(parts: Sequence[ServerStatistics]) -> ServerStatistics:
 
 def totals_of(last: ServerStatistics) -> ServerStatistics:
     """Return what still counts of a process that has ended: its calls in flight are cancelled."""
-    return replace(
-        last,
-        connections=0,
-        in_flight=0,
-        unfinished=0,
-        waiting=0,
-        connections_per_loop=(),
-        worker_threads=0,
-        cancelled=last.cancelled + last.in_flight,
-    )
+    gauges = [name for name, (metric, _) in METRICS.items() if not metric.endswith("_total")]
+    zeros: dict[str, Any] = dict.fromkeys(("connections", "in_flight", *gauges), 0)
+    cancelled = last.cancelled + last.in_flight
+    return replace(last, connections_per_loop=(), cancelled=cancelled, **zeros)
 
 
 class LoadSampler:

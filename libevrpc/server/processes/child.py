@@ -109,7 +109,7 @@ class Parent:
         stop_child: begins the stop of this process alone.
 
     Attributes:
-        unfinished, stuck: of all processes; they arrive before their other figures.
+        counters: of all processes; they arrive before their other figures.
         is_current: it is no parent of 0.3.0, which ignores the messages that it does not know.
         takes_filter: it is no parent of 0.4.0 either, which ignores a question with a filter.
     """
@@ -120,8 +120,7 @@ class Parent:
         self._lock = threading.Lock()
         self._numbers = itertools.count()
         self.answers: dict[int, Inbox[tuple[int, Any]]] = {}
-        self.unfinished = 0
-        self.stuck = 0
+        self.counters: dict[str, float] = {}
         self.is_current = False
         self.takes_filter = False
 
@@ -143,7 +142,7 @@ class Parent:
         """
         answer = self._ask(_GATHER_S, "gather", with_families)
         values = msgpack.unpackb(answer, use_list=False)
-        return Figures.unpacked(values, self.unfinished, self.stuck)
+        return Figures.unpacked(values, self.counters)
 
     def gather_running(self, wanted: str = "") -> list[RunningCall] | None:
         """Return the running calls of all processes; None if the parent does not send them."""
@@ -293,10 +292,10 @@ class _Child:
                     self._collecting.run(partial(self._report_families, asked))
             case "answer", asked, code, answer if answers := self._parent.answers.get(asked):
                 answers.put((code, answer))
-            case "unfinished", count:
-                self._parent.unfinished = count
-            case "stuck", count:
-                self._parent.stuck = count
+            case "unfinished" | "stuck" as name, count:
+                self._parent.counters[name] = count
+            case "counters", counters:
+                self._parent.counters.update(counters)
             case "list_running", asked, *filters:
                 self._parent.send("running", asked, self._server.list_running("".join(filters)))
             case "stop", drain_s:
@@ -340,8 +339,8 @@ class _Child:
 
     def _report(self, asked: int) -> None:
         figures = self._server.figures()
-        self._parent.send("unfinished", figures.counts.unfinished)
-        self._parent.send("stuck", figures.stuck)
+        for message in figures.messages_ahead():
+            self._parent.send(*message)
         self._parent.send("figures", asked, figures.packed())
 
     def _report_families(self, asked: int) -> None:

@@ -10,7 +10,7 @@ the other process.
                     | families NUMBER LIST | exiting
                     | stopping DRAIN_S | steer NUMBER REQUEST WHO | gather NUMBER WITH_FAMILIES
                     | gather_running NUMBER [FILTER] | running NUMBER LIST | too_large TEXT
-    before figures: unfinished COUNT | stuck COUNT
+    before figures: unfinished COUNT | stuck COUNT | counters VALUES_BY_NAME
 """
 
 from __future__ import annotations
@@ -88,8 +88,7 @@ class _Child:
         self.ready_s = 0.0  # when it began to listen
         self.error = ""
         self.figures = Figures()
-        self.unfinished = 0  # these two arrive before the other figures
-        self.stuck = 0
+        self.counters: dict[str, float] = {}  # these arrive before the other figures
         self.running: tuple[int, Sequence[Any]] = 0, ()  # its answer to the last `list_running`
         self.families: Sequence[Family] = ()  # the last ones that it has sent
         self.in_hooks = False
@@ -372,10 +371,10 @@ class ProcessGroup:
                     child.is_exiting = True
                 case ["saving"]:
                     self._saving_until_s = monotonic_s() + self._server.exit_s
-                case "unfinished", count:
-                    child.unfinished = count
-                case "stuck", count:
-                    child.stuck = count
+                case "unfinished" | "stuck" as name, count:
+                    child.counters[name] = count
+                case "counters", counters:
+                    child.counters.update(counters)
                 case "running", number, rows:
                     child.running = number, rows
                 case "gather_running", number, *filters:
@@ -387,7 +386,7 @@ class ProcessGroup:
                     self._restart.add(child.number, child.pid)
                 case "figures", number, fields:
                     child.reported = max(child.reported, number)
-                    child.figures = Figures.unpacked(fields, child.unfinished, child.stuck)
+                    child.figures = Figures.unpacked(fields, child.counters)
                     self._was_ready |= child.figures.state == "SERVING"
                     if self._was_ready and child.figures.state == "REGISTERING":
                         child.send("state", self._state_for_children())
@@ -413,8 +412,8 @@ class ProcessGroup:
     def _gather(self, child: _Child, number: int, with_families: bool) -> None:
         """Send a child the figures for a page of the common port. On a thread that may block."""
         figures = self.figures(with_families)
-        child.send("unfinished", figures.counts.unfinished)
-        child.send("stuck", figures.stuck)
+        for message in figures.messages_ahead():
+            child.send(*message)
         child.answer(number, figures.packed())
 
     def _gather_running(self, child: _Child, number: int, *filters: str) -> None:

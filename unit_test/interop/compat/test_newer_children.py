@@ -1,7 +1,8 @@
-"""After an upgrade of the package, SIGHUP gives a parent of an earlier release today's children."""
+"""After an upgrade of the package or its rollback, SIGHUP gives a parent children of that code."""
 
 import os
 import signal
+from contextlib import contextmanager
 
 import pytest
 from launch.process import ROOT, Process
@@ -14,35 +15,72 @@ from unit_test.support.rpc import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
+ADDRESS = f"{HOST}:9730"
 SERVICE = """
-from libevrpc.config.settings import ServerSettings
+import sys
+import threading
+
+from libevrpc.server.monitoring.figures import Figures
 
 class Version:
     def is_new(self):
-        return hasattr(ServerSettings, "error_origins")
+        return hasattr(Figures, "messages_ahead")
+
+    def hold(self):
+        print("holding", file=sys.stderr, flush=True)
+        threading.Event().wait()
+"""
+ONLY_THE_MAP = """
+all_messages = Figures.messages_ahead
+Figures.messages_ahead = lambda self: [each for each in all_messages(self) if each[0] == "counters"]
 """
 
 
-@pytest.mark.parametrize("commit", ["93a85fa3", "29d18b33"])
-def test_an_old_parent_reads_the_figures_of_its_new_children(tmp_path, commit):
-    (tmp_path / "version.py").write_text(SERVICE)
-    installed = tmp_path / "installed"
-    installed.symlink_to(unpacked(commit, tmp_path))
+@contextmanager
+def serving(service, installed, start_method, tmp_path):
+    (tmp_path / "version.py").write_text(service)
     python, variables = python_with(installed, tmp_path)
-    address = f"{HOST}:9730"
-    words = f"-m libevrpc serve version:Version --listen {address} --processes 2"
-    command = [*python, *words.split(), "--start-method", "spawn"]
+    words = f"-m libevrpc serve version:Version --listen {ADDRESS} --processes 2 --drain-s 0"
+    command = [*python, *words.split(), "--start-method", start_method]
     parent = Process(command, tmp_path / "log", os.environ | variables).start()
     try:
         parent.first_line()
-        installed.unlink()
-        installed.symlink_to(ROOT)
-        os.kill(parent.pid, signal.SIGHUP)
-        wait_until(lambda: "all processes are replaced" in parent.log.read_text(), 40)
-        with RpcClient(address) as client:
-            assert client.call("Version.is_new")
-        assert [each["state"] for each in report(address, "/status")["processes"]] == [
-            "SERVING"
-        ] * 2
+        yield parent
     finally:
         parent.end()
+
+
+def status_after_a_cancel(parent):
+    """Return /status while the handler of a cancelled call goes on."""
+    with RpcClient(ADDRESS) as client:
+        held = client.future("Version.hold", timeout_s=60)
+        wait_until(lambda: "holding" in parent.log.read_text())
+        held.cancel()
+        wait_until(lambda: report(ADDRESS, "/status")["in_flight"] == 0)
+    return report(ADDRESS, "/status")
+
+
+@pytest.mark.parametrize("is_upgrade", [True, False], ids=["upgrade", "rollback"])
+@pytest.mark.parametrize("commit", ["93a85fa3", "29d18b33"])
+def test_a_parent_reads_the_figures_of_children_of_another_release(tmp_path, commit, is_upgrade):
+    released = unpacked(commit, tmp_path)
+    before, after = (released, ROOT) if is_upgrade else (ROOT, released)
+    installed = tmp_path / "installed"
+    installed.symlink_to(before)
+    with serving(SERVICE, installed, "spawn", tmp_path) as parent:
+        installed.unlink()
+        installed.symlink_to(after)
+        os.kill(parent.pid, signal.SIGHUP)
+        wait_until(lambda: "all processes are replaced" in parent.log.read_text(), 40)
+        with RpcClient(ADDRESS) as client:
+            assert client.call("Version.is_new") is is_upgrade
+        status = status_after_a_cancel(parent)
+    assert [each["state"] for each in status["processes"]] == ["SERVING"] * 2
+    if commit != "93a85fa3":  # Release 0.3.0 does not count the handlers of ended calls.
+        assert status["unfinished"] == 1
+
+
+def test_a_counter_needs_no_message_of_its_own(tmp_path):
+    # Only a parent that forks imports the service, and so sends only the map too.
+    with serving(SERVICE + ONLY_THE_MAP, ROOT, "fork", tmp_path) as parent:
+        assert status_after_a_cancel(parent)["unfinished"] == 1
