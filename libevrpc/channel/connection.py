@@ -54,10 +54,10 @@ MakeEngine = Callable[[Endpoint, ConnectionOptions], ClientEngine]
 def _prpc_engine(endpoint: Endpoint, options: ConnectionOptions) -> ClientEngine:
     return PrpcClient(
         options.limits,
-        options.stream_buffer_bytes_max,
+        options.settings.stream_buffer_bytes_max,
         options.token,
         monotonic_s,
-        options.eager_requests,
+        options.settings.eager_requests,
     )
 
 

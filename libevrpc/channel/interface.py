@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from libevrpc.channel.pending import CallFailure, ClientCall
+from libevrpc.config.client_settings import ClientSettings
 from libevrpc.errors import RpcError
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions
@@ -22,7 +23,7 @@ OnIdle = Callable[[IdleProcess, Callable[[], object]], object]
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
 class ConnectionOptions:
-    """Limits of one connection, and the token that it sends; see `ClientSettings`.
+    """Limits of one connection, and the token that it sends.
 
     Attributes:
         token: authenticates the client; empty: there is none.
@@ -30,8 +31,8 @@ class ConnectionOptions:
         on_stream_lost: gets the error of a raw stream that has failed after it was closed.
         silence_s_max: heartbeats end a connection that is silent for this long; 0: they do so only
             if the server asks for them.
-        eager_requests: see `PrpcClient`.
         calls_wait: see `PendingCalls`.
+        settings: of the client, for all else. The connections that servers make have the defaults.
     """
 
     limits: MessageLimits
@@ -40,11 +41,10 @@ class ConnectionOptions:
     token: bytes = field(default=b"", repr=False)
     read_token: Callable[[], bytes] | None = field(default=None, repr=False)
     keep_freed_bytes: int | None = 0
-    stream_buffer_bytes_max: int = 64 * 2**20
     on_stream_lost: Callable[[RpcError], object] | None = field(default=None, repr=False)
     silence_s_max: float = 0.0
-    eager_requests: bool = False
     calls_wait: bool = False
+    settings: ClientSettings = field(default_factory=ClientSettings)
 
     def renewed(self) -> ConnectionOptions:
         """Return the options for a new connection. Any thread."""

@@ -480,11 +480,10 @@ class ClientBase:
             unsent_bytes_max=settings.unsent_bytes_max,
             read_token=self._token if settings.token_file else None,
             keep_freed_bytes=requested_keep_bytes(settings),
-            stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             on_stream_lost=self._lost_streams.append,
             silence_s_max=self._client_profile_.silence_s_max,
-            eager_requests=settings.eager_requests,
             calls_wait=Rule.CALLS_WAIT_FOR_A_PLACE.holds(settings.edition),
+            settings=settings,
         )
         times = DialOptions(
             settings.resolve_timeout_s,

@@ -363,9 +363,8 @@ class _Grpc(_Prpc):
             address = format_address(endpoint.dns_name or endpoint.host, endpoint.port)
             origin = scheme, authority or ("localhost" if endpoint.path else address)
             read_token = options.read_token or (lambda: options.token)
-            return GrpcClient(
-                options.limits, origin, read_token, monotonic_s, options.stream_buffer_bytes_max
-            )
+            buffer_bytes_max = options.settings.stream_buffer_bytes_max
+            return GrpcClient(options.limits, origin, read_token, monotonic_s, buffer_bytes_max)
 
         self.connections = partial(Connection, make_engine=make_engine)
         self._encoder = GrpcEncoder

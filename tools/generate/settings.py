@@ -100,14 +100,18 @@ def description_of(rule: Rule) -> str:
 
 
 def topics_of(section: str) -> dict[str, list[dataclasses.Field[object]]]:
-    """Return the settings of a section by topic; exit unless each has exactly one topic."""
+    """Return the settings of a section by topic; exit unless each has a text and one topic."""
     topics = TOPIC_TABLES[section]
     fields = {each.name: each for each in dataclasses.fields(KINDS[section])}
+    for name, each in fields.items():
+        if "rule" not in each.metadata or not each.metadata["rule"].about:
+            sys.exit(f"{name} in libevrpc/config/: describe it, as in rules.setting(DEFAULT, TEXT)")
     listed = [name for names in topics.values() for name in names]
     wrong = [name for name in fields if listed.count(name) != 1]
     wrong += [name for name in listed if name not in fields]
     if wrong:
-        sys.exit(f"{TOPICS} must list each setting of [{section}] once: check {', '.join(wrong)}")
+        path = TOPICS.relative_to(ROOT)
+        sys.exit(f"{path} must list each setting of [{section}] once: check {', '.join(wrong)}")
     return {topic: [fields[name] for name in names] for topic, names in topics.items()}
 
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import re
 import subprocess
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -18,10 +20,14 @@ from libevrpc.config.rules import BODY_BYTES_LEAST
 from libevrpc.config.settings import CenterSettings, ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
-from tools.generate.settings import CONFIG, lines_of, unit_of
+from tools.generate.settings import CONFIG, ROOT, lines_of, unit_of
 
 SECTIONS = sorted(KINDS)
 NUMBERS_WITHOUT_UNIT = {"weight"}
+
+
+def file_of(kind: type) -> str:
+    return f"{kind.__module__.replace('.', '/')}.py"
 
 
 def refused(kind: type, **arguments: object) -> str:
@@ -263,33 +269,39 @@ def test_config_file_holds_every_setting_with_its_default(section: str, tmp_path
 
 
 def test_the_names_of_balancers_are_those_there_are() -> None:
-    assert tuple(BALANCERS) == rules_of(ClientSettings)["balancer"].choices
+    places = "BALANCERS in libevrpc/balancing/balancers.py and BalancerName in config/choices.py"
+    choices = rules_of(ClientSettings)["balancer"].choices
+    assert tuple(BALANCERS) == choices, f"list the same names in {places}"
 
 
 @pytest.mark.parametrize("section", SECTIONS)
 def test_every_setting_has_a_purpose_and_numbers_have_units(section: str) -> None:
     for each in dataclasses.fields(KINDS[section]):
-        assert rules_of(KINDS[section])[each.name].about
+        place = f"{each.name} in libevrpc/config/"
+        assert rules_of(KINDS[section])[each.name].about, f"{place}: describe it in its rule"
         if isinstance(each.default, float) and each.name not in NUMBERS_WITHOUT_UNIT:
-            assert unit_of(each.name) or each.name.endswith("_rate"), "it lacks its unit"
+            has_unit = unit_of(each.name) or each.name.endswith("_rate")
+            assert has_unit, f"{place}: end the name with its unit"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", [ServerSettings, ClientSettings, CenterSettings])
-def test_every_setting_is_used(kind: type) -> None:
-    root = Path(__file__).resolve().parents[2]
-    code = "".join(
-        path.read_text()
-        for package in ("libevrpc", "center")
-        for path in (root / package).rglob("*.py")
-        if path.name != "settings.py"
-    )
-    unread = [
-        each.name
-        for each in dataclasses.fields(kind)
-        if not re.search(rf"settings\.{each.name}\b", code)
-    ]
-    assert unread == []
+def test_every_setting_is_used() -> None:
+    paths = (path for each in ("libevrpc", "center") for path in (ROOT / each).rglob("*.py"))
+    code = "".join(path.read_text() for path in paths if path.name != "settings.py")
+    read = set(re.findall(r"settings\.(?=(\w+))", code))
+    for kind in (ServerSettings, ClientSettings, CenterSettings):
+        unread = ", ".join(rules_of(kind).keys() - read)
+        assert not unread, f"{file_of(kind)}: no code reads settings.{unread}; use it or pass it on"
+
+
+@pytest.mark.parametrize("section", SECTIONS)
+def test_new_settings_go_last(section: str) -> None:
+    kind = ClientSettings if section == "client" else KINDS[section]
+    promised = (ROOT / "unit_test/interop/compat").glob("promised*.json")
+    released = {name for path in promised for name in json.loads(path.read_text())}
+    for name, following in pairwise(rules_of(kind)):
+        if f"[{section}] {following}" in released:
+            step = f"move {name} to the end, because programs may pass the fields by position"
+            assert f"[{section}] {name}" in released, f"{file_of(kind)}: {step}"
 
 
 @pytest.mark.parametrize(

@@ -107,7 +107,7 @@ def loop() -> Iterator[EventLoop]:
 
 def without_hello(endpoint: Endpoint, options: ConnectionOptions) -> PrpcClient:
     """Return an engine that adds nothing to requests, so that any bytes can be one."""
-    engine = PrpcClient(options.limits, options.stream_buffer_bytes_max)
+    engine = PrpcClient(options.limits, options.settings.stream_buffer_bytes_max)
     engine._hello_sent = True  # noqa: SLF001
     return engine
 
