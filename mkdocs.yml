@@ -97,7 +97,6 @@ nav:
           - howto/monitoring.md
           - howto/troubleshoot.md
           - howto/change-centers.md
-          - howto/upgrade.md
           - howto/registries.md
           - howto/proxies.md
       - Work with other systems:
@@ -106,6 +105,12 @@ nav:
           - howto/from-fastapi.md
           - howto/other-protocols.md
           - howto/lars.md
+      - Upgrade:
+          - upgrade/index.md
+          - upgrade/from-0.4.md
+          - upgrade/from-0.3.md
+          - upgrade/from-0.2.md
+          - upgrade/from-0.1.md
   - Explanation:
       - explanation/discovery.md
       - explanation/threads.md
@@ -161,7 +166,6 @@ nav:
       - reference/benchmarks.md
   - Project:
       - CHANGELOG.md
-      - UPGRADE-OLDER.md
       - For contributors:
           - contributing.md
           - ARCHITECTURE.md

@@ -4,7 +4,7 @@ The setting `edition` chooses the rules of one server or client. `LIBEVRPC_COMPA
 earlier release to a whole process. Code asks whether a named `Rule` holds, never for a version.
 
 A released edition never changes, so a better default becomes a row of a new edition.
-tools/generate/settings.py writes the tables of docs/reference/editions.md and UPGRADE-OLDER.md
+tools/generate/settings.py writes the tables of docs/reference/editions.md and docs/upgrade
 from these rows.
 """
 

@@ -32,7 +32,11 @@ TOPICS = ROOT / "tools/generate/setting_topics.toml"
 TOPIC_TABLES = tomllib.loads(TOPICS.read_text())
 TABLE = re.compile(r"(<!-- settings of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A part of the page that is generated."""
-EDITIONS_PAGES = (ROOT / "docs/reference/editions.md", ROOT / "UPGRADE-OLDER.md")
+EDITIONS_PAGES = (
+    ROOT / "docs/reference/editions.md",
+    ROOT / "docs/upgrade/from-0.2.md",
+    ROOT / "docs/upgrade/from-0.1.md",
+)
 """Each of these gets the tables for which it has markers."""
 RULES = re.compile(r"(<!-- rules of ([0-9.]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 LINK = re.compile(r"(?<=\]\()[^)#]+")

@@ -20,7 +20,6 @@ ROOT = Path(__file__).resolve().parents[2]
 OUTSIDE = (
     "ARCHITECTURE.md",
     "CHANGELOG.md",
-    "UPGRADE-OLDER.md",
     "center/README.md",
     "libevrpc/protocols/README.md",
     "libevrpc/protocols/prpc/README.md",
@@ -37,7 +36,7 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Find each link's file in the repository, and link to that file's place on the site."""
+    """Find each link's file in the repository, and link to where that file lies on the site."""
     on_site = page.file.src_uri
     in_repository = on_site if on_site in OUTSIDE else f"docs/{on_site}"
 

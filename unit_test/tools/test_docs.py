@@ -23,7 +23,7 @@ def faults(text: str) -> list[str]:
 @pytest.mark.parametrize(
     "text",
     [
-        "[futures](#futures), [up](deploy.md#upgrade), [other](https://example.org/x#y)",
+        "[futures](#futures), [up](deploy.md#memory), [other](https://example.org/x#y)",
         "`tools/checks/docs.py`, README.md, `unit_test/support/`, /var/lib/libevrpc/center-1",
         "`drain_s = 2`, `drain_s`, LIBEVRPC_SERVER_THREADS, LIBEVRPC_SERVER_..., --log-level",
         "`make check`, which makes sure",
