@@ -63,9 +63,9 @@ class Rule(Enum):
         "Server",
         "A server's interceptor converts or changes a result",
         "Only a marked [converter](../howto/interceptors.md#convert-results) runs before the"
-        " reply is encoded. A later change is sent only if it is made through `call.response`",
-        "The server [guesses](#interceptors-without-the-edition) which interceptors convert. It"
-        " also searches the result for later changes, and sends them",
+        " reply is encoded. Later changes must go through `call.response`",
+        "The server [guesses](#interceptors-without-the-edition) which interceptors convert, and"
+        " also sends later changes of the result",
         "Mark converters with `@libevrpc.converter`. Flush a database session before the handler"
         " returns",
         edition="0.4",
@@ -73,11 +73,10 @@ class Rule(Enum):
     )
     SENDS_UNSET_FIELDS = Difference(
         "Client",
-        "A Pydantic [model in an argument](types.md#models-in-arguments) has a field that the"
-        " caller did not set",
+        "A Pydantic [model in an argument](types.md#models-in-arguments) has an unset field",
         "The handler gets the caller's default. The field counts as set if the server's default"
         " differs",
-        "The field is left out, so the handler gets the server's default",
+        "The handler gets the server's default",
         "Upgrade the servers first. For partial updates, give both sides the same defaults",
         edition="0.4",
         is_silent=True,
@@ -85,7 +84,7 @@ class Rule(Enum):
     KEEPS_EXCLUDED_FIELDS = Difference(
         "Client",
         "A model in an argument has a field with `exclude=True` and a default",
-        "The field is not sent, and the handler gets the default",
+        "The field is not sent",
         "The field is sent if it can be encoded",
         "Do not exclude a field that the handler needs",
         edition="0.4",
@@ -94,8 +93,8 @@ class Rule(Enum):
     SERVE_SPAWNS = Difference(
         "Server",
         "`libevrpc serve` [starts several processes](processes.md#start-methods)",
-        "It spawns them, so each imports the services itself",
-        "It forks them if that seems safe, so they can share open files and connections by mistake",
+        "It spawns them",
+        "It forks them if that seems safe",
         "Pass `--start-method fork` to share what the import has made",
         edition="0.4",
         is_silent=True,
@@ -111,7 +110,7 @@ class Rule(Enum):
     )
     INSTALLED_STOP_LEAVES_HANDLERS = Difference(
         "Server",
-        "A grpcio server that runs on libevrpc in this way stops, and its grace period is over",
+        "Such a grpcio server stops, and its grace period is over",
         "`stop` does not wait for cancelled handlers",
         "`stop` waits a few seconds for them",
         "Shut down the thread pool to wait for them",
@@ -120,10 +119,9 @@ class Rule(Enum):
     )
     ASYNCIO_READS = Difference(
         "Server",
-        "The setting `asyncio_reads` is not given",
-        "It is on: a busy [asyncio loop](../howto/asyncio.md) reads the connections itself,"
-        " which saves CPU time",
-        "It is off: the server's own threads read them",
+        "`asyncio_reads` is not given",
+        "It is on: a busy [asyncio loop](../howto/asyncio.md) reads the connections itself",
+        "It is off",
         "Turn it off if something blocks the asyncio loop",
         edition="0.4",
         is_silent=True,
@@ -131,28 +129,28 @@ class Rule(Enum):
     EVENTS_SHARE_WRITES = Difference(
         "Server",
         "An async handler yields [server-sent events](http.md#bursts) in quick succession",
-        "The events share a write, and may wait until the handler next awaits",
+        "The events may wait until the handler next awaits",
         "Each event is written at once",
-        "Add `await asyncio.sleep(0)` between such events and work that blocks the loop",
+        "Add `await asyncio.sleep(0)` before work that blocks the loop",
         edition="0.4",
         is_silent=True,
     )
     READY_NEEDS_REGISTRY = Difference(
         "Server",
-        "A server has a `registry`, and `ready_needs_registry` is not given",
-        "The server is [not ready](server.md#readiness-and-the-registry) until it has first"
+        "`ready_needs_registry` is not given",
+        "It is on: the server is [not ready](server.md#readiness-and-the-registry) until it has"
         " registered",
-        "The server is ready without its registration, even if the centers refuse it",
-        "Turn the setting off if the server must be ready without its registry",
+        "It is off: the server is ready even if its registry refuses it",
+        "Turn it off to be ready without the registry",
         edition="0.4",
     )
     EAGER_REQUESTS = Difference(
         "Client",
-        "The setting `eager_requests` is not given",
+        "`eager_requests` is not given",
         "It is on: over PRPC, a short call can pass an earlier"
         " [long request](limits.md#eager-requests)",
-        "It is off: a thread's calls arrive in order, so they wait behind the long request of a"
-        " future or an awaited call. A stream's messages wait until the server accepts it",
+        "It is off: a thread's calls arrive in order, and a stream's messages wait until the"
+        " server accepts it",
         "If one call must start after another, wait for the first",
         edition="0.4",
         is_silent=True,
@@ -160,68 +158,66 @@ class Rule(Enum):
     REFUSES_EXCESS_CALLS = Difference(
         "Server",
         "A server is so [overloaded](../howto/overload.md) that waiting calls miss their deadlines",
-        "The server refuses the excess early with RESOURCE_EXHAUSTED, so clients can retry"
-        " elsewhere",
-        "The excess waits, is skipped, and ends with DEADLINE_EXCEEDED",
-        "Handle RESOURCE_EXHAUSTED where you handle DEADLINE_EXCEEDED",
+        "The excess is refused early with RESOURCE_EXHAUSTED",
+        "The excess ends with DEADLINE_EXCEEDED",
+        "Handle both statuses alike",
         edition="0.4",
     )
     CALLS_TAKE_TURNS = Difference(
         "Server",
         "Calls of several methods or connections wait for a worker",
         "The methods and connections take turns",
-        "The calls start in the order of their arrival",
-        "If a call must start after one of another method, wait for the first",
+        "The calls start in order of arrival",
+        "If one call must start after another, wait for the first",
         edition="0.4",
         is_silent=True,
     )
     LIMITS_ASYNC_HANDLERS = Difference(
         "Server",
-        "The calls of an async method pile up, and no rule of `concurrency_max` covers it",
+        "The calls of an async method without a `concurrency_max` pile up",
         "An adaptive limit refuses the calls that would be late",
-        "All calls start and may miss their deadlines, unless you set `concurrency_max`",
+        "All calls start, and may miss their deadlines",
         "Set `concurrency_max` to 0 for a method that must never be refused",
         edition="0.4",
     )
     CALLS_WAIT_FOR_A_PLACE = Difference(
         "Client",
         "A blocking or awaited call finds `calls_per_connection_max` calls in flight",
-        "The call waits for one of them to end, until its deadline",
+        "The call waits, until its deadline",
         "The call fails with RESOURCE_EXHAUSTED",
-        "Limit your concurrent calls yourself if you rely on that error",
+        "If you rely on that error, limit your calls yourself",
         edition="0.4",
     )
     STOPS_AFTER_LIFESPAN = Difference(
         "Server",
         "A lifespan ends before its server, as when a task of its task group fails",
         "The server drains and stops, and `run` raises an error",
-        "The server logs an error, and goes on without the lifespan",
-        "Catch the errors of background tasks that the server can do without",
+        "The server logs an error, and goes on",
+        "Catch the errors of nonessential background tasks",
         edition="0.4",
     )
     OWN_REFUSALS_ARE_INTERNAL = Difference(
         "Server",
-        "A handler calls another server, which refuses the arguments, the caller or the method"
-        " name. The handler does not catch that error",
+        "A handler does not catch another server's refusal of its arguments, identity or method"
+        " name",
         "The handler's caller [gets INTERNAL](errors.md#errors-of-nested-calls), which counts"
         " against this server",
-        "The handler's caller gets the refusal, as if its own call were wrong",
+        "The handler's caller gets the refusal",
         "To pass a refusal on, declare an exception, or raise a new `RpcError`",
         edition="0.4",
     )
     RAISES_DECLARED_BASE = Difference(
         "Client",
-        "A server raises a [declared exception](types.md#exceptions) that the client's version"
-        " of the service lacks",
-        "The proxy raises the nearest base class that its version declares",
+        "A server raises a [declared exception](types.md#exceptions) that the client lacks",
+        "The proxy raises the nearest declared base class",
         "The proxy raises `RpcError`",
-        "Catch the base class where you catch `RpcError` for a newer exception",
+        "Catch the base class too",
         edition="0.4",
     )
     IMPORTS_FILE_WITH_PACKAGE = Difference(
         "Server",
         "`libevrpc serve` is given a file inside a package, such as `shop/orders.py`",
-        "It imports `shop.orders`, as the rest of the program does",
+        "It imports `shop.orders`",
         "It imports `orders`, unless the file has a relative import",
         "Import the file's neighbours as members of the package",
         edition="0.4",
