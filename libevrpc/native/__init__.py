@@ -8,7 +8,8 @@ Without the GIL, the extension has only the codecs of frames and headers; native
 
 A function that is marked `accelerated` has a C twin for its common case, which passes all others to
 Python. It saves calls of Python functions, which are expensive when a context switch has left the
-CPU's caches cold. A twin stays only if it saves 5 % of some realistic call, also under load.
+CPU's caches cold. A twin stays only if it saves 5 % of some realistic call. Measure one call
+at a time, and concurrent calls too.
 
 The C code reads no attribute that is private to one module, and decides nothing about errors or
 retries. If memory runs out during a read or a reply, only that connection ends. `make test-plane`
