@@ -313,9 +313,15 @@ def _complete_factors(
 
 
 def _has_unseen_hold(grants: Mapping[str, Grant], claims: Mapping[str, Claim]) -> bool:
-    """Return whether a holder has yet to answer. A further hold would outdate that answer."""
+    """Return whether a holder has yet to answer. A further hold would outdate that answer.
+
+    A holder with a new session never answers, so nothing would start the plan that ends the wait.
+    """
     return any(
-        grant.held and (claim := claims.get(address)) and claim.hold != grant.hold
+        grant.held
+        and (claim := claims.get(address))
+        and claim.session == grant.session
+        and claim.hold != grant.hold
         for address, grant in grants.items()
     )
 

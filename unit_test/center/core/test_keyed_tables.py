@@ -108,6 +108,26 @@ def test_further_moves_wait_for_the_answer_to_a_hold():
     assert fleet.shares()["b"] == 0.75
 
 
+def test_a_holder_that_is_ready_again_before_its_last_answer_gets_its_slots_back():
+    fleet = Fleet("ab")
+    owners = fleet.owners()
+    fleet.report("a", Claim("a", wanted=False))
+    assert fleet.grants()["a"].held
+    fleet.report("a", Claim("again"))
+    fleet.hand_over(3)
+    assert fleet.owners() == owners
+
+
+def test_further_moves_do_not_wait_for_a_holder_that_has_restarted():
+    fleet = Fleet("ab")
+    fleet.report("b", Claim("b"), weight=2.0)
+    fleet.report("b", Claim("b"), weight=3.0)
+    fleet.wait(2)
+    fleet.report("a", Claim("restarted"))
+    fleet.hand_over(3)
+    assert fleet.shares()["b"] == 0.75
+
+
 @pytest.mark.parametrize("slow_start_s", [0.0, 10.0])
 @pytest.mark.parametrize("service", [KEYED, PLAIN])
 def test_a_server_that_returns_gets_exactly_its_slots_back(service, slow_start_s):
