@@ -121,7 +121,7 @@ __all__ = [
     "service_base",
 ]
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 
 _MODULES = {
