@@ -13,6 +13,11 @@ PYTHONS ?=
 OTHER_PYTHONS = $(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py))
 # The free-threaded interpreter of `make test-threads`, by its version or its program.
 FREE_PYTHON ?= 3.14t
+# SAMPLE=1 runs only enough tests to reach the branches that the last run with COVERAGE=1 has recorded.
+RECORDS := $(CURDIR)/.coverage-reached
+ifdef SAMPLE
+export LIBEVRPC_TEST_SAMPLE := $(RECORDS)
+endif
 
 EXTRAS       = cli,crc,http,keygen,metrics,otel,snappy,sql,zk
 TEST_EXTRAS  = dev,$(EXTRAS)
@@ -42,7 +47,7 @@ export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-full test-plane test-threads test-faults test-dist test-all test-old test-pydantic test-released test-windows check fmt \
-	docs dist ladder workloads network inference bench sim services install clean python
+	release-check docs dist ladder workloads network inference bench sim services install clean python
 
 help:
 	@echo 'make demo         run a cluster under load, kill its centers and servers, and count by key'
@@ -52,12 +57,13 @@ help:
 	@echo 'make test-threads test on free-threaded Python: the contract suite, the races, and threads on several cores'
 	@echo 'make test-faults  test centers that are cut off, frozen and flooded (as root)'
 	@echo 'make test-dist    install the wheel, the sdist and the last commit, and run the tutorial with each'
-	@echo 'make test-all     run the tests without sockets on each other supported Python (or PYTHONS=...)'
+	@echo 'make test-all     run the quick tests on each other supported Python (or PYTHONS=...)'
 	@echo 'make test-old     run most tests with the oldest allowed releases of the dependencies'
 	@echo 'make test-pydantic  run everyday typed calls with the oldest supported Pydantic'
 	@echo 'make test-released  run the contract suite and the samples of the last release (or RELEASE=commit) on this source;'
 	@echo '                    ALL=1 adds the examples of its manual, and its tests that use only public names'
 	@echo 'make test-windows   run the contract suite, the tutorial and the demo under Wine'
+	@echo 'make release-check  run CI, and then all that CI samples or leaves out (as root)'
 	@echo 'make check        check format, lint, types, imports, generated files and the names in the manual'
 	@echo 'make fmt          format the code'
 	@echo 'make docs         build the manual in site/'
@@ -116,15 +122,15 @@ test: SUITE += $(if $(COVERAGE),,-m 'not slow')
 test: MINUTES = $(if $(COVERAGE),twenty-five,four)
 test-full: MINUTES = twenty-five
 # The sample with a model adds no coverage, and needs a download.
-ifndef COVERAGE
+ifeq ($(COVERAGE)$(SAMPLE),)
 test-full: export LIBEVRPC_TEST_MODEL := 1
 test-full: $(VENV)/.for-embeddings
 endif
 test test-full: $(VENV)/.collected
 	@$(if $(ARGS),,echo 'running the tests: up to $(MINUTES) minutes on two cores' >&2)
-	@$(if $(COVERAGE),$(BIN)/coverage erase)
-	@$(if $(COVERAGE),LIBEVRPC_PURE=1 $(BIN)/coverage run,$(BIN)/python) -m pytest -p tools.checks.coverage_gate \
-	  -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(or $(ARGS),$(SUITE))
+	@$(if $(COVERAGE),$(BIN)/coverage erase && rm -rf $(RECORDS))
+	@$(if $(COVERAGE),LIBEVRPC_PURE=1 LIBEVRPC_TEST_RECORD=$(RECORDS) $(BIN)/coverage run,$(BIN)/python) \
+	  -m pytest -p tools.checks.coverage_gate -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(or $(ARGS),$(SUITE))
 
 test-plane: $(STAMP)
 	@tools/checks/test_plane.sh $(ARGS)
@@ -140,14 +146,13 @@ test-dist: $(STAMP) dist
 	@$(BIN)/python -m pytest -n 2 --dist loadgroup unit_test/packages $(ARGS)
 
 test-all: $(STAMP)
-	@tools/checks/test_all.sh "$(OTHER_PYTHONS)" $(ARGS)
+	@tools/checks/test_all.sh "$(OTHER_PYTHONS)" $(or $(ARGS),$(SUITE))
 
-# Unlike test-all, this includes tests with sockets and processes: those use the dependencies.
 test-old: $(STAMP)
 	@python=$$(RELEASES=oldest tools/checks/venv_for.sh '$(or $(PYTHONS),python3.11)') && \
 	  "$$python" -m pytest -q -n "$$(nproc)" --dist loadgroup --no-loadscope-reorder -m 'not sim' \
-	  $(or $(ARGS),$(addprefix unit_test/,balancing call center channel cli client cluster config \
-	    encoding lars observe protocols registry server net/test_tls.py net/test_tls_identities.py))
+	  $(or $(ARGS),$(addprefix unit_test/,balancing call center channel cli client cluster config contract \
+	    encoding lars native observe protocols registry server net/test_tls.py net/test_tls_identities.py))
 
 test-pydantic: $(STAMP)
 	@tools/checks/test_pydantic.sh $(ARGS)
@@ -157,6 +162,13 @@ test-released: $(STAMP)
 
 test-windows: $(STAMP)
 	@tools/checks/test_windows.sh $(ARGS)
+
+# The suites take turns, since they have time limits.
+release-check:
+	.ci/run
+	LIBEVRPC_TEST_SERVICES=required $(MAKE) --jobs=1 --keep-going ALL=1 sim test-released test-dist test-all \
+	  test-plane test-threads test-full test-old test-windows
+	@echo 'all checks for a release have passed'
 
 # mypy needs MkDocs, for the hook in tools/generate.
 check: $(STAMP) $(VENV)/.for-docs

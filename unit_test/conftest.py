@@ -17,6 +17,7 @@ pytest_plugins = [
     "unit_test.support.parallel",
     "unit_test.support.rpc",
     "unit_test.support.channel",  # uses support.rpc
+    "unit_test.support.sample",
     "unit_test.support.services",
     "unit_test.support.browser",  # uses support.services
     "unit_test.support.skips",

@@ -35,6 +35,7 @@ from libevrpc.server.monitoring.stacks import awaiting_stack, thread_stacks
 from libevrpc.server.services.handlers import has_no_body
 from unit_test.support.data_plane import IS_ALL_C
 
+pytestmark = pytest.mark.each_python
 needs_c = pytest.mark.skipif(not IS_ALL_C, reason="the C extension is not in use")
 
 EXITING = """

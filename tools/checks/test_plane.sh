@@ -1,8 +1,6 @@
 #!/usr/bin/env bash
-# Test the data plane in C beyond `make test`. Compile it against musl. Run the slow tests that use it
-# most with the oldest supported Python, and a selection with the newest, if this machine has them.
-# Then run the tests of its frames and threads with the Python of .venv, on a build with
-# AddressSanitizer and UndefinedBehaviorSanitizer, in a copy of the tree.
+# Test the data plane in C beyond `make test`. Compile it against musl. Then run the tests of its
+# frames and threads on a build with AddressSanitizer and UndefinedBehaviorSanitizer, in a copy of the tree.
 # Usage: tools/checks/test_plane.sh [PYTHON ARGUMENTS]   (with arguments: only these, on that build)
 set -euo pipefail
 python=$PWD/.venv/bin/python
@@ -18,7 +16,7 @@ copy=$(mktemp -d)
 trap 'wait; rm -r "$copy"' EXIT
 cp -r libevrpc center samples tools unit_test setup.cfg "$copy"
 
-# The build uses one core, so it runs beside the tests that do not need it.
+# The build uses one core, so it runs beside that for musl.
 (
   cd "$copy"
   # This compiles the tests once, before the sanitizers slow Python down. Their run reports errors.
@@ -37,17 +35,6 @@ if [ $# = 0 ]; then
       libevrpc/native/*.c -lm -o "$copy/musl.so"
     echo "the data plane builds with musl"
   fi
-  oldest=$(tools/checks/venv_for.sh 3.11)
-  require_plane "$oldest"
-  # `make test` runs the quick tests on the data plane.
-  "$oldest" "${pytest[@]}" -m 'slow and (live or virtual)' unit_test/{call,contract,native} \
-    --ignore unit_test/contract/test_run.py \
-    unit_test/server/test_{fork_safety,overload,processes,shortcuts,workers}.py
-  # These depend most on the interpreter: on its C API, its futures, asyncio and its bytecode.
-  newest=$(tools/checks/venv_for.sh 3.15)
-  require_plane "$newest"
-  "$newest" "${pytest[@]}" -m live unit_test/native \
-    unit_test/{client/test_futures,call/test_async,call/test_intercepted_replies,contract/test_clients}.py
   # test_calls_leak_nothing takes long, and counts the blocks of Python's own allocator, which is off below.
   set -- "${pytest[@]}" -k 'not test_calls_leak_nothing' "${sanitized[@]}"
 fi

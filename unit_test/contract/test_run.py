@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from unit_test.support.sample import repeats_a_suite
+
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 HERE = Path(__file__).parent
@@ -31,6 +33,7 @@ def test_the_rules_hold_without_the_data_plane_too(tmp_path):
     assert done.returncode == 0, done.stdout
 
 
+@repeats_a_suite
 @pytest.mark.timeout(600)
 def test_the_rules_hold_over_a_delayed_link_too(tmp_path):
     own = f"--basetemp={tmp_path / 'run'}"

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from unit_test.support.manual import ROOT, TUTORIAL, Reader
+from unit_test.support.sample import repeats_a_suite
 
 pytestmark = [pytest.mark.live, pytest.mark.spread]
 
@@ -30,6 +31,7 @@ def test_the_imitation_takes_effect():
     assert "needs Linux" in imitated("-m", "libevrpc", "--version")
 
 
+@repeats_a_suite
 @pytest.mark.slow
 @pytest.mark.timeout(600)  # a whole suite in one process, beside the other tests
 # `make test-windows` runs the slow setups of the contract suite on a system other than Linux.
