@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from types import MappingProxyType
 from typing import NamedTuple
 
 RECENT_S = 60.0
@@ -37,6 +39,13 @@ class RecentCalls(NamedTuple):
     errors: int = 0
     mean_us: int = 0
     p99_below_us: int = 0
+
+
+class LastMinute(NamedTuple):
+    """What a server tells centers of its last minute: its `Digest`, and its calls by service."""
+
+    digest: bytes = b""
+    calls: Mapping[str, RecentCalls] = MappingProxyType({})
 
 
 class UsageMeter:

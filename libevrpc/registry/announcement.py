@@ -82,7 +82,7 @@ class LoadSample:
         service_rates: calls and errors per second, by service.
         usage: what the server's weight is computed from, or None until it has been measured.
         waiting: calls that wait for a worker, or None if that is unknown.
-        recent_calls: the calls of the last minute, by service.
+        recent_calls: the calls in the span of the digest, by service; for centers only.
         unfinished: see `ServerStatistics`; None if that is unknown.
         digest: an encoded `Digest`, for centers only.
     """

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from libevrpc.clock import monotonic_s
+from libevrpc.cluster.usage import LastMinute
 from libevrpc.compat import Rule
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.net.eventloop import on_any_loop
@@ -214,7 +215,7 @@ class Lifecycle:
         asyncio_thread = None if runner is None else runner.thread
         return read_totals(self._threads.pool, self._services.methods, asyncio_thread)
 
-    def _new_digests(self) -> Callable[[], bytes]:
+    def _new_digests(self) -> Callable[[], LastMinute]:
         """Return a function that makes the digest of each report to a center."""
         from libevrpc.server.monitoring.digest import ServerDigests
 

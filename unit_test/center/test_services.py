@@ -139,6 +139,22 @@ def prometheus(tmp_path):
         yield start
 
 
+def test_each_process_reports_its_own_recent_calls(tmp_path):
+    def shown():
+        rows = report(cluster.address(1), "/service?name=Two")["recent_calls"]
+        return {each["address"]: each["calls"] for each in rows}
+
+    with CenterCluster(tmp_path, size=1) as cluster:
+        start_server(cluster, "Two", processes=2)
+        wait_until(lambda: "Two" in services(cluster.address(1)) and len(shown()) == 2, 40.0)
+        wanted = dict(zip(shown(), (3, 5), strict=True))
+        for address, calls in wanted.items():
+            with RpcClient(address) as client:
+                for _ in range(calls):
+                    client.call("Two.owner")
+        wait_until(lambda: shown() == wanted, 40.0)
+
+
 def test_prometheus_finds_every_process_and_alerts(tmp_path, monkeypatch, prometheus):
     token, bare = tmp_path / "cluster.token", tmp_path / "prometheus.token"
     assert main(["keygen", "token", str(token), "--bare", str(bare)]) == 0

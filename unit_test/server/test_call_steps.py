@@ -180,7 +180,7 @@ def test_all_refusals_are_counted_and_the_last_50_are_kept_in_short(lone):
     for _ in range(51):
         lone.table.refuse(request, RpcError(StatusCode.UNAVAILABLE, "x" * 301))
     history = lone.history
-    assert (history.refusals, history.faults) == ({("Shop", "buy"): 51}, 51)
+    assert (lone.entry.refusals, lone.entry.errors, history.faults) == (51, 51, 51)
     assert history.errors == {("Shop", "buy", "UNAVAILABLE"): 51}
     kept = ("Shop/buy", "peer", (0, 0, 0), "UNAVAILABLE", "x" * 300, "")
     assert [each[1:] for each in history.failed] == [kept] * 50

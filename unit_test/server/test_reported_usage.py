@@ -2,17 +2,24 @@
 
 import asyncio
 import threading
-from copy import copy
-from dataclasses import replace
+from unittest import mock
 
 import pytest
 
+from center.monitoring.overview import Survey
 from libevrpc import RpcClient, RpcError, StatusCode
+from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.cluster.usage import RECENT_S, RecentCalls
+from libevrpc.gen import internal_pb2
+from libevrpc.gen.center_pb2 import Digest, ReportRequest
 from libevrpc.server.calls import endings
-from libevrpc.server.monitoring import statistics
-from libevrpc.server.monitoring.totals import ServiceMeter, ServiceTotals, read_totals
+from libevrpc.server.membership import registration
+from libevrpc.server.monitoring import digest, statistics
+from libevrpc.server.monitoring.totals import read_totals
 from unit_test.support.rpc import WAIT_S, pool_of, wait_until
+
+CENTER = "center://127.7.7.7:9"
+"""Nothing connects to it."""
 
 
 class Shop:
@@ -46,10 +53,18 @@ class Inline:
 
 
 class Site:
-    def __init__(self, served, shop):
+    """A server, and the function that gives each of its registries the figures of a report."""
+
+    def __init__(self, served, shop, samples):
         self.server, self.client, self.shop = served.server, served.client, shop
-        workers = self.server.settings.workers
-        self.sample = statistics.LoadSampler(self.server.statistics, workers, self.totals).sample
+        self.samples, self.sample = samples, samples[0]
+
+    def pretend(self, *latencies_s, method="work"):
+        """Count calls that have taken these times."""
+        entry = pool_of(self.server)[0].calls.methods.by_name["Shop", method]
+        entry.calls += len(latencies_s)
+        for each in latencies_s:
+            entry.latency.add(each)
 
     def totals(self):
         pool = pool_of(self.server)
@@ -62,7 +77,8 @@ class Site:
 
     def counts(self, errors):
         """Return successes, errors and faults, once there have been so many errors."""
-        wait_until(lambda: sum(e.errors for e in self.totals().services.values()) == errors)
+        counters = [thread.calls.history.errors for thread in pool_of(self.server)]
+        wait_until(lambda: sum(each.copy().total() for each in counters) == errors)
         return self.sample().usage[2:]
 
 
@@ -72,9 +88,25 @@ def start(rpc_serve, monkeypatch):
     monkeypatch.setattr(statistics, "_cpu_seconds", lambda: 0.0)
     monkeypatch.setattr(statistics, "_host_seconds", lambda: (0.0, 0.0))
     monkeypatch.setattr(statistics, "_folders", lambda *_: [])
-    shop = Shop()
-    yield lambda **settings: Site(rpc_serve(shop, **settings), shop)
+    shop, registrar = Shop(), mock.Mock()
+    monkeypatch.setattr(registration, "open_registrar", lambda *_: registrar)
+
+    def start(registry=CENTER, **settings):
+        served = rpc_serve(shop, registry=registry, **settings)
+        return Site(served, shop, [each.args[1] for each in registrar.start.call_args_list])
+
+    yield start
     shop.release.set()
+
+
+@pytest.fixture
+def clock(start, monkeypatch):
+    """The clock of the reports. It begins at 0 and moves only when a test sets `now_s`."""
+    monkeypatch.setattr(statistics, "SPAN_MIN_S", 0.1)
+    clock = mock.Mock(now_s=0.0)
+    for module in (statistics, digest):
+        monkeypatch.setattr(module, "monotonic_s", lambda: clock.now_s)
+    return clock
 
 
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
@@ -163,37 +195,102 @@ def test_a_handler_that_waits_is_load_wherever_it_runs(start, service, fast_call
     assert sum(site.totals().inline_s) >= blocked_s
 
 
-def after(totals, *latencies_s):
-    latency = copy(totals.latency)
-    latency.counts = latency.counts.copy()
-    totals = replace(totals, latency=latency)
-    for each in latencies_s:
-        totals.admitted += 1
-        totals.ended += 1
-        totals.latency.add(each)
-    return totals
-
-
-def test_recent_calls_are_those_of_the_last_minute():
-    meter, totals = ServiceMeter(0.0), after(ServiceTotals(), *[0.002] * 98, 0.7, 0.7)
+def test_recent_calls_are_those_of_the_last_minute(start, clock):
+    site = start()
+    site.pretend(*[0.002] * 98, 0.7, 0.7)
     for second in range(1, int(RECENT_S)):
-        meter.measure(second, {"S": totals})
-        assert meter.recent["S"] == RecentCalls(100, 0, 15_960, 1_000_000)
-    totals = after(totals, 100.0)
-    meter.measure(RECENT_S + 10.0, {"S": totals})
-    assert meter.recent["S"] == RecentCalls(1, 0, 100_000_000, 0)
+        clock.now_s = second
+        assert site.sample().recent_calls["Shop"] == RecentCalls(100, 0, 15_960, 1_000_000)
+    site.pretend(100.0)
+    clock.now_s = RECENT_S + 10.0
+    assert site.sample().recent_calls["Shop"] == RecentCalls(1, 0, 100_000_000, 0)
 
 
 @pytest.mark.parametrize("ms", [101, 202, 250])
-def test_the_mean_is_exact_and_p99_is_the_bound_of_its_bucket(ms):
-    meter = ServiceMeter(0.0)
-    meter.measure(1.0, {"S": after(ServiceTotals(), *[ms / 1000] * 10)})
-    assert meter.recent["S"] == RecentCalls(10, 0, ms * 1000, 250_000)
+def test_the_mean_is_exact_and_p99_is_the_bound_of_its_bucket(start, clock, ms):
+    site = start()
+    site.pretend(*[ms / 1000] * 10)
+    clock.now_s = 1.0
+    assert site.sample().recent_calls["Shop"] == RecentCalls(10, 0, ms * 1000, 250_000)
 
 
-def test_a_service_that_is_added_again_begins_anew():
-    meter = ServiceMeter(0.0)
-    meter.measure(100.0, {"S": after(ServiceTotals(), *[1.0] * 9)})
-    meter.measure(200.0, {})
-    meter.measure(201.0, {"S": after(ServiceTotals(), 0.002)})
-    assert (meter.rates["S"], meter.recent["S"][:3]) == ((1.0, 0.0), (1, 0, 2000))
+def test_the_latency_is_that_of_all_methods_but_the_streams(start, clock):
+    site = start()
+    site.pretend(0.002)
+    site.pretend(0.2, method="hold")
+    site.pretend(30.0, method="watch")
+    clock.now_s = 1.0
+    assert site.sample().recent_calls["Shop"] == RecentCalls(3, 0, 101_000, 250_000)
+
+
+def test_the_service_map_shows_a_steady_rate_as_it_is(start, clock):
+    site, rates = start(), set()
+    for second in range(1, 2 * int(RECENT_S)):
+        clock.now_s = second
+        site.pretend(*[0.002] * 100)
+        sample, survey = site.sample(), Survey(mock.Mock(), list)
+        report = ReportRequest(digest=sample.digest, recent_calls=sample.recent_calls["Shop"])
+        survey.add_server(ServerEntry(site.server.address, ("Shop",)), report)
+        rates.add(round(survey.services["Shop"].recent.calls_per_s))
+    assert rates == {100}
+
+
+def test_a_service_that_is_added_again_begins_anew(start, clock):
+    site = start()
+    site.pretend(*[1.0] * 9)
+    assert site.client.future("Shop.fail", "INTERNAL").exception()
+    for thread in pool_of(site.server):
+        thread.calls.stopping = True
+    with RpcClient(site.server.address, retries_max=0) as client:
+        assert "stopping" in client.future("Shop.work").exception().text
+    for thread in pool_of(site.server):
+        thread.calls.stopping = False
+    clock.now_s = 100.0
+    site.counts(2)
+    assert site.sample().recent_calls["Shop"][:2] == (11, 2)
+    site.server.remove_service("Shop")
+    clock.now_s = 200.0
+    site.sample()
+    site.server.add_object(site.shop)
+    site.pretend(0.002)
+    clock.now_s = 201.0
+    sample = site.sample()
+    assert sample.service_rates["Shop"] == (1.0, 0.0)
+    assert sample.recent_calls["Shop"][:3] == (1, 0, 2000)
+
+
+def test_internal_requests_are_no_calls(start):
+    site = start()
+    site.client.call("Shop.work")
+    internal = site.client.stub(internal_pb2.DESCRIPTOR.services_by_name["Internal"])
+    internal.Ping(internal_pb2.PingRequest())
+    assert site.client.future("evrpc.Internal.Ping", "no protobuf").exception()
+    assert site.counts(1) == (1, 1, 0)
+    recent = site.sample().recent_calls
+    assert {name: each.calls for name, each in recent.items() if any(each)} == {"Shop": 1}
+
+
+def test_each_registry_gets_the_rates_since_its_own_last_report(start, clock):
+    site = start([CENTER, "zk://127.7.7.7:9"])
+    for_center, for_other = site.samples
+    site.pretend(*[0.002] * 5)
+    assert site.client.future("Shop.fail", "INTERNAL").exception()
+    clock.now_s = 1.0
+    site.counts(1)
+    clock.now_s = 2.0
+    assert for_center().service_rates["Shop"] == (0.0, 0.0)
+    sample = for_other()
+    assert (sample.service_rates["Shop"], sample.qps, sample.digest) == ((3.0, 0.5), 0.5, b"")
+
+
+def test_each_of_several_clusters_learns_of_all_calls(start, clock):
+    site = start([CENTER, "center://127.7.7.8:9"])
+    assert len(site.samples) == 2
+    for rounds in range(1, 4):
+        assert site.client.future("Shop.fail", "INTERNAL").exception()
+        site.pretend(0.002)
+        for sample in site.samples:
+            clock.now_s += 4.0
+            made = sample()
+            assert made.recent_calls["Shop"][:2] == (2 * rounds, rounds)
+            assert Digest.FromString(made.digest).faults == {"Shop": rounds}

@@ -48,7 +48,6 @@ class CallHistory:
     Attributes:
         counts: of each ending, and of each other event.
         errors: the calls with an `Ending`, by service, method and status.
-        refusals: the refused ones by service and method.
         faults: how many of the errors count against the server.
         failures: those that can be symptoms of trouble.
     """
@@ -58,7 +57,6 @@ class CallHistory:
         self.failed: deque[PastCall] = deque(maxlen=KEPT)
         self.counts: Counter[Counted] = Counter()
         self.errors: Counter[tuple[str, str, str]] = Counter()
-        self.refusals: Counter[tuple[str, str]] = Counter()
         self.faults = 0
         self.failures = FailureCounts()
         self._lock = threading.Lock()
@@ -84,6 +82,9 @@ class CallHistory:
         if isinstance(entry, MethodEntry):
             service = entry.service
             method = entry.method
+            with entry.calls_lock:
+                entry.errors += 1
+                entry.refusals += ending == "refused"
         code = error.code.name
         text = error.text[:TEXT_CHARS_MAX]
         name = f"{service}/{method}".strip("/")
@@ -93,8 +94,6 @@ class CallHistory:
             self.counts[ending] += 1
             self.errors[service, method, code] += 1
             self.faults += fault
-            if ending == "refused":
-                self.refusals[service, method] += 1
 
     def count(self, event: Counted) -> None:
         """Count an event that is no error."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from libevrpc.balancing.tags import FIXED_WEIGHT, share_tag
+from libevrpc.cluster.usage import LastMinute
 from libevrpc.config.rules import spelled_tags
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError
@@ -40,7 +41,7 @@ _LOOPBACK_NAMES = (
 )
 """Names of loopback addresses in hosts files; `x.localhost` is one by RFC 6761."""
 
-NewDigests = Callable[[], Callable[[], bytes]]
+NewDigests = Callable[[], Callable[[], LastMinute]]
 """Returns a function that makes the digest for each report to centers."""
 
 
@@ -86,7 +87,7 @@ class Registration:
         totals: Callable[[], Totals] = Totals,
         *,
         loopback: bool = False,
-        new_digests: NewDigests = lambda: bytes,
+        new_digests: NewDigests = lambda: LastMinute,
     ) -> None:
         targets = parse_targets(settings.registry)
         address = settings.advertise or listen_address
@@ -97,7 +98,7 @@ class Registration:
         self._statistics = statistics
         self._tags: tuple[str, ...] = ()
         digest = cache(new_digests)  # Each failure is counted once, so all clusters share one.
-        digests = [digest() if each.scheme == "center" else bytes for each in targets]
+        digests = [digest() if each.scheme == "center" else LastMinute for each in targets]
         self._samples: list[Callable[[], LoadSample]] = [
             LoadSampler(statistics, settings.workers, totals, each, settings.processes).sample
             if statistics

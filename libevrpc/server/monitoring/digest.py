@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from libevrpc.call.nested import Dependencies
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.findings import DIGEST_BYTES_MAX, LATE_KINDS, SLOW_S, Kind
+from libevrpc.cluster.usage import LastMinute
 from libevrpc.gen.center_pb2 import Digest, Finding
 from libevrpc.observe.failure_counts import Cause
 from libevrpc.registry.backends.center.digest import Counts, Digester, encode
@@ -67,10 +68,11 @@ class ServerDigests:
         # By service and cause, how often handlers were seen in each place and nested call.
         self._places: dict[tuple[str, str], Counter[tuple[str, str]]] = {}
 
-    def make(self) -> bytes:
-        """Return the encoded `Digest` of the last minute."""
+    def make(self) -> LastMinute:
+        """Return the digest and the calls of the last minute."""
         with self._lock:
-            return self._make(monotonic_s())
+            digest = self._make(monotonic_s())
+            return LastMinute(digest, self._digester.served_calls())
 
     def _make(self, now_s: float) -> bytes:
         calls = [call for each in self._threads.pool for call in each.calls.unfinished.copy()]
@@ -95,16 +97,14 @@ class ServerDigests:
 
     def _read(self, calls: Sequence[ServerCall], now_s: float) -> Counts:
         pool, counts = self._threads.pool, read_failures(self._threads, now_s)
-        refusals = Counter[tuple[str, str]]()
-        for thread in pool:
-            refusals.update(dict(thread.calls.history.refusals))
-        for name, entry in pool[0].calls.methods.by_name.items() if pool else ():
-            if (entry.calls or refusals[name]) and not entry.internal:
+        for entry in pool[0].calls.methods.by_name.values() if pool else ():
+            if (entry.calls or entry.refusals) and not entry.internal:
                 durations = list(entry.latency.counts)
-                reading = Reading(entry.calls + refusals[name], sum(durations) + refusals[name])
+                reading = Reading(entry.calls + entry.refusals, sum(durations) + entry.refusals)
                 if not any(entry.streams):
                     reading = Reading(*reading[:2], sum(durations), entry.latency.sum_s, durations)
                 counts["", entry.service].readings[entry.method] = reading
+                counts["", entry.service].errors += entry.errors
         for call in calls:
             if (age_s := now_s - call.arrived_s) > SLOW_S and not call.ended:
                 running = counts["", call.entry.service].running

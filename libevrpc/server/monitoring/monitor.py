@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -10,7 +11,7 @@ from typing import Any, NamedTuple
 from libevrpc import gil, native
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError
-from libevrpc.observe.metrics import Histogram, Metric, exposition, single
+from libevrpc.observe.metrics import BUCKETS_S, Histogram, Metric, exposition, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.protocols.http.report import Lines, Report, Table, filter_of, render
@@ -21,7 +22,6 @@ from libevrpc.server.membership.registration import Standing
 from libevrpc.server.monitoring.figures import Figures, MethodFigures, ProcessRow
 from libevrpc.server.monitoring.running import ASYNCIO_LOOP, LEFT_OUT, LISTED_MAX, RunningCall
 from libevrpc.server.monitoring.statistics import METRICS, ServerStatistics
-from libevrpc.server.monitoring.totals import bucket_bound_s
 from libevrpc.server.monitoring.watch import StuckWatch
 from libevrpc.server.thread_pool import PoolThread
 
@@ -269,5 +269,5 @@ def _latency_ms(latency: Histogram) -> list[float | None]:
     counts, sum_s = latency.read()
     if not counts[-1]:
         return [None] * 3
-    bounds_s = (bucket_bound_s(counts, share) for share in (0.5, 0.99))
+    bounds_s = ((*BUCKETS_S, None)[bisect_left(counts, each * counts[-1])] for each in (0.5, 0.99))
     return [sum_s * 1000.0 / counts[-1], *(each and each * 1000.0 for each in bounds_s)]

@@ -21,9 +21,9 @@ from typing import Any
 
 from libevrpc import gil
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.usage import Usage, UsageMeter
+from libevrpc.cluster.usage import LastMinute, Usage, UsageMeter
 from libevrpc.registry.announcement import LoadSample
-from libevrpc.server.monitoring.totals import ServiceMeter, Totals
+from libevrpc.server.monitoring.totals import Totals
 from libevrpc.server.services.handler_times import MethodStatistics, advised_workers, merged
 
 SPAN_MIN_S = 0.1
@@ -135,20 +135,20 @@ class LoadSampler:
         statistics: Callable[[], ServerStatistics],
         workers: int,
         totals: Callable[[], Totals] = Totals,
-        digest: Callable[[], bytes] = bytes,
+        digest: Callable[[], LastMinute] = LastMinute,
         processes: int = 1,
     ) -> None:
         """Begin to measure one of the `processes` of a server, which has had no calls yet."""
         self._statistics, self._totals = statistics, totals
         self._make_digest = digest
-        self._digest = b""
+        self._minute = LastMinute()
         self._processes = processes
         self._quota = CpuQuota()
         self._then_s = monotonic_s()
         self._meter = UsageMeter(workers, self._then_s)
-        self._services = ServiceMeter(self._then_s)
+        self._rates: dict[str, tuple[float, float]] = {}
         self._calls = 0
-        self._inline_s: Sequence[float] = ()
+        self._last = Totals()
         self._loop_cpu_s: dict[int, float] = {}
         self._cpu_s = _cpu_seconds()
         self._host = _host_seconds()
@@ -170,19 +170,19 @@ class LoadSampler:
             qps=self._qps,
             connections=statistics.connections,
             host_load=self._host_load,
-            service_rates=self._services.rates,
+            service_rates=self._rates,
             usage=self._usage,
             waiting=statistics.waiting,
-            recent_calls=self._services.recent,
+            recent_calls=self._minute.calls,
             unfinished=statistics.unfinished,
-            digest=self._digest,
+            digest=self._minute.digest,
         )
 
     def _measure(self, statistics: ServerStatistics, totals: Totals, now_s: float) -> None:
         span_s = now_s - self._then_s
         self._cpu, throttled, self._host_load = self._processor_shares(span_s)
         # The busiest loop counts, because no other one can serve its connections.
-        loops = zip_longest(self._inline_s, totals.inline_s, fillvalue=0.0)
+        loops = zip_longest(self._last.inline_s, totals.inline_s, fillvalue=0.0)
         blocked = max((after - before for before, after in loops), default=0.0) / span_s
         self._usage = self._meter.measure(
             now_s,
@@ -193,10 +193,11 @@ class LoadSampler:
             max(self._cpu, throttled, blocked, self._busiest_loop_s(totals) / span_s),
             self._host_load,
         )
-        self._services.measure(now_s, totals.services)
-        self._digest = self._make_digest()
+        calls, errors = totals.calls - self._last.calls, totals.errors - self._last.errors
+        self._rates = {name: (calls[name] / span_s, errors[name] / span_s) for name in totals.calls}
+        self._minute = self._make_digest()
         self._qps = max(0, statistics.calls - self._calls) / span_s
-        self._then_s, self._calls, self._inline_s = now_s, statistics.calls, totals.inline_s
+        self._then_s, self._calls, self._last = now_s, statistics.calls, totals
 
     def _busiest_loop_s(self, totals: Totals) -> float:
         """Return the CPU time of the busiest thread that has run a loop since the last sample.

@@ -69,6 +69,7 @@ class MethodEntry:
         times: processor and waiting time of some of its runs.
         latency: of all its calls.
         calls, calls_lock: how often it was called, and what loops hold while they count in Python.
+        errors, refusals: its requests without a result, and those of them that were no `calls`.
         dependencies: count the calls of its handler, with those of its service's other handlers.
         warnings: about an inline handler that is slow, and one-way calls that expire.
 
@@ -94,6 +95,7 @@ class MethodEntry:
         "dependencies",
         "doc",
         "encode",
+        "errors",
         "fast",
         "gate",
         "handler",
@@ -106,6 +108,7 @@ class MethodEntry:
         "method",
         "needs_admission_checks",
         "queue",
+        "refusals",
         "service",
         "shape",
         "streams",
@@ -161,7 +164,7 @@ class MethodEntry:
         self.times, self.latency, self.warnings = HandlerTimes(handler), Histogram(), Throttle()
         if self.suspends:  # calling it only makes an awaitable, so there is nothing to measure
             self.times.due_s = inf
-        self.calls = 0
+        self.calls = self.errors = self.refusals = 0
         self.calls_lock = Lock()
         self.dependencies = Dependencies()
         self._mean_s = 1.0  # counts as slow until the first run is measured

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
+from itertools import zip_longest
 from typing import Any
 
 from libevrpc.call.nested import OTHERS, Dependencies
 from libevrpc.cluster.findings import SLOW_S, USUAL_CALLS_MIN, Kind, what_happened
-from libevrpc.cluster.usage import RECENT_S
+from libevrpc.cluster.usage import RECENT_S, RecentCalls
 from libevrpc.gen.center_pb2 import Digest, Finding, MethodSpeed
 from libevrpc.observe.failure_counts import Cause, Failure
 from libevrpc.registry.backends.center.symptoms import Flow, Reading, Step, bounds_s, wire_text
@@ -84,6 +85,10 @@ class Digester:
         digest.dependencies.sort(key=lambda each: (-each.errors, -each.calls))
         return digest
 
+    def served_calls(self) -> dict[str, RecentCalls]:
+        """Return the calls that a server has served in the span of the last digest, by service."""
+        return {pair[1]: _recent_calls(flow) for pair, flow in self._flows.items() if not pair[0]}
+
 
 def encode(digest: Digest, bytes_max: int) -> bytes:
     """Encode a digest. If it is too long, that costs the least important rows."""
@@ -131,12 +136,29 @@ def _kind_of(finding: Finding) -> Kind:
     return _KINDS.get(cause, Kind.FAILING)
 
 
+def _recent_calls(flow: Flow) -> RecentCalls:
+    start, now = flow.recent[0], flow.recent[-1]
+    old, new = start.of(None), now.of(None)
+    calls = max(0, new.ended - old.ended)
+    errors = min(calls, max(0, now.errors - start.errors))
+    if (timed := new.timed - old.timed) <= 0:
+        return RecentCalls(calls, errors)
+    by_method = (_counts_between(start.of(name), each) for name, each in now.readings.items())
+    counts = list(map(sum, zip_longest(*by_method, fillvalue=0)))
+    mean_us = max(1, round((new.sum_s - old.sum_s) / timed * 1e6))
+    return RecentCalls(calls, errors, mean_us, round(bounds_s(counts, 0.99)[1] * 1e6))
+
+
+def _counts_between(old: Reading, new: Reading) -> list[int]:
+    return [max(0, n - o) for o, n in zip_longest(old.counts, new.counts, fillvalue=0)]
+
+
 def _speeds(service: str, start: Step, now: Step) -> Iterator[MethodSpeed]:
     """Yield the speed of each method, by which a center compares the servers of a service."""
     for method, new in now.readings.items():
         old = start.of(method)
         if method is not None and (calls := new.timed - old.timed) >= _SPEED_CALLS_MIN:
-            counts = [n - o for o, n in zip(old.counts, new.counts, strict=False)] or new.counts
+            counts = _counts_between(old, new)
             yield MethodSpeed(
                 service=service,
                 method=method,

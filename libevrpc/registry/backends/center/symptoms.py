@@ -81,6 +81,7 @@ class Step:
         running: the ages of the calls that have not ended, by method.
         is_kept: it is one of the regular steps. The others stay only beside symptoms.
         totals: of the failures so far; `Flow` sets them.
+        errors: at a server, the requests without a result so far.
     """
 
     at_s: float
@@ -89,6 +90,7 @@ class Step:
     running: dict[str | None, list[float]] = field(default_factory=dict)
     is_kept: bool = False
     totals: Counter[_Symptom] = field(default_factory=Counter)
+    errors: int = 0
 
     def of(self, method: str | None) -> Reading:
         """Return the reading of a method, or with None that of all methods."""
