@@ -47,7 +47,7 @@ export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-full test-plane test-threads test-faults test-dist test-all test-old test-pydantic test-released test-windows check fmt \
-	release-check docs dist ladder workloads network inference bench sim services install clean python
+	release-check docs dist ladder workloads network inference bench sim mutants services install clean python
 
 help:
 	@echo 'make demo         run a cluster under load, kill its centers and servers, and count by key'
@@ -74,6 +74,7 @@ help:
 	@echo 'make network      measure streams and long messages on links with delay and loss, beside grpcio'
 	@echo 'make inference    measure the waits and the CPU time of calls to a model, beside mosec'
 	@echo 'make sim          simulate SEEDS=$(SEEDS) clusters'
+	@echo 'make mutants      change the code that decides in 300 small ways, and print what no test notices'
 	@echo 'make services     install the programs that further tests need (as root, on Debian)'
 	@echo 'make install      install the libevrpc program under PREFIX=$(PREFIX)'
 	@echo 'make clean        remove what was built'
@@ -227,6 +228,9 @@ bench: .venv-bench/.installed $(if $(ARGS),,ladder)
 sim: $(STAMP)
 	@$(call need,center/sim/__main__.py)
 	@$(BIN)/python -m center.sim --seeds $(SEEDS) $(ARGS)
+
+mutants: $(STAMP) $(VENV)/.for-mutants
+	@$(BIN)/python tools/checks/mutants.py $(ARGS)
 
 services:
 	@tools/launch/install_services.sh

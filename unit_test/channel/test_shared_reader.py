@@ -32,10 +32,11 @@ def interrupt() -> Iterator[Callable[[Callable[[], object]], None]]:
     before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
     threads: list[threading.Thread] = []
     main = threading.main_thread()
+    task = threading.get_native_id()  # `main.native_id` may be that of a parent process
 
     def asleep() -> bool:
         frame = sys._current_frames()[main.ident or 0]  # noqa: SLF001 - no public way
-        status = Path(f"/proc/self/task/{main.native_id}/stat").read_text()
+        status = Path(f"/proc/self/task/{task}/stat").read_text()
         waits = status.rpartition(")")[2].split()[0] == "S"
         name = frame.f_code.co_name  # in C, the reader has no frame of its own
         return waits and (
