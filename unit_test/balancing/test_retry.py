@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from libevrpc.balancing.balancers import P2cBalancer
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.balancing.retry import Retry, RetryBudget
+from libevrpc.balancing.retry import FailureKind, Retry, RetryBudget, kind_of
 from libevrpc.client.retry_rules import Action, Failure, History, Terms, decide
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint
@@ -111,6 +111,46 @@ def test_budget_is_a_share_of_the_calls_plus_a_few_per_second() -> None:
     for _ in range(5):
         budget.called(5.0)  # a clock that is behind
     assert drawn(budget, 1010.5) == 1
+
+
+@pytest.mark.parametrize(("later_s", "credits"), [(0, 7), (4, 7), (5, 4), (9, 4), (10, 0), (25, 0)])
+def test_a_credit_lives_for_ten_seconds(later_s: int, credits: int) -> None:
+    budget = RetryBudget(0.5, 0.0)
+    budget.called(1002.5, 6)
+    for _ in range(9):
+        budget.called(1007.5)
+    assert drawn(budget, 1007.0 + later_s) == credits
+
+
+def test_the_credits_of_each_second_expire_by_themselves() -> None:
+    budget = RetryBudget(1.0, 0.0)
+    for second in range(1000, 1023):
+        budget.called(second, second - 1000)
+    budget.called(1005.0)  # Another thread may have read the clock earlier.
+    assert drawn(budget, 1022.0) == sum(range(13, 23)) + 1
+
+
+def test_a_budget_without_a_share_has_no_credit_at_all() -> None:
+    assert [drawn(RetryBudget(share, 0.3), 5.0) for share in (0.0, 0.1)] == [0, 3]
+
+
+def test_only_errors_of_the_system_and_the_transport_leave_open_whether_a_call_has_run() -> None:
+    def is_open(errno: int) -> bool:
+        error = RpcError(StatusCode.UNAVAILABLE, "")
+        error.errno = errno
+        return kind_of(error, sent=True) is FailureKind.MAYBE_EXECUTED
+
+    of_transport = {Errno.FAILED_SOCKET, Errno.EOF, Errno.CLOSED, Errno.TLS, Errno.REJECTED}
+    assert set(filter(is_open, range(-2, 3000))) == {*range(1, 134), *of_transport}
+
+
+@pytest.mark.parametrize("code", StatusCode)
+def test_an_unsent_call_counts_as_never_executed_only_if_it_is_unavailable(
+    code: StatusCode,
+) -> None:
+    error = RpcError(code, "", errno=Errno.FAILED_SOCKET)
+    kind = FailureKind.NEVER_EXECUTED if code is StatusCode.UNAVAILABLE else FailureKind.FINAL
+    assert kind_of(error, sent=False) is kind
 
 
 def test_with_a_share_of_zero_only_unexecuted_calls_are_retried() -> None:

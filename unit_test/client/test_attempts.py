@@ -1,5 +1,6 @@
 """`Attempts` decides from outcomes and the time that it is given: no clock, socket or thread."""
 
+import zlib
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -8,16 +9,20 @@ import pytest
 
 from libevrpc import ClientController, RpcError, StatusCode
 from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.balancing.keys import OwnedKey
 from libevrpc.balancing.retry import Retry
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.client import attempts as module
 from libevrpc.client.attempts import Attempts, Wait
 from libevrpc.client.status_retries import RetryThrottle, StatusRetries
+from libevrpc.encoding.compress import CompressType
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
+from libevrpc.observe.failure_counts import Cause
 from libevrpc.protocols.engine import NOT_SERVED_MARK
 from libevrpc.protocols.events import RESPONSE_STREAM, MessageLimits, Reply
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, PrpcDecoder
+from libevrpc.protocols.prpc.extensions import MOVED_FIELD
 from unit_test.client.fakes import (
     BROKEN,
     BUSY,
@@ -223,9 +228,10 @@ def test_an_inherited_deadline_is_named_once_it_has_come(at_s, named):
     assert ("inherited" in text) is named
 
 
-def test_a_call_without_time_is_refused_before_any_try():
+@pytest.mark.parametrize("timeout_s", [0.0, -0.5])
+def test_a_call_without_time_is_refused_before_any_try(timeout_s):
     with pytest.raises(RpcError, match="the deadline had passed"):
-        Play(timeout_s=0.0)
+        Play(timeout_s=timeout_s)
 
 
 @pytest.mark.parametrize(
@@ -286,6 +292,78 @@ def test_a_late_try_sends_the_shortest_time_out_since_zero_means_none():
     assert play.timeouts_ms == [1]
 
 
+@pytest.mark.parametrize("at_s", [-0.5, 0.5])
+def test_a_try_sends_the_time_that_is_left_rounded_up(at_s):
+    play = Play()
+    play.send(at_s + 1 / 4096)
+    assert play.timeouts_ms == [10_000 - 1000 * at_s]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("attachment", b"a"), ("log_id", 7), ("compress_type", CompressType.ZLIB)]
+)
+def test_each_field_of_a_controller_is_sent_without_the_others(name, value):
+    play = Play()
+    setattr(play.controller, name, value)
+    play.options.choose_path()
+    play.attempts = Attempts(play.options, b"[]", START_S)
+    play.send()
+    assert getattr(play.request, name) == value
+    assert (play.request.payload == b"[]") == (name != "compress_type")
+
+
+@pytest.mark.parametrize(
+    ("idempotent", "hedged", "oneway"),
+    [(True, True, False), (False, True, False), (True, False, False), (True, True, True)],
+)
+def test_only_an_idempotent_try_with_a_reply_is_hedged(idempotent, hedged, oneway):
+    play = Play(idempotent=idempotent, oneway=oneway)
+    play.options.hedged = hedged
+    call = play.send()
+    assert (call.hedged, call.oneway) == (idempotent and hedged and not oneway, oneway)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_handler_awaits_a_call_from_its_start_to_its_end(is_cancelled):
+    play = Play()
+    play.options.awaited, play.options.dependency = {}, Mock()
+    play.attempts = Attempts(play.options, b"[]", START_S)
+    assert play.options.awaited == {play.options: START_S}
+    if is_cancelled:
+        play.options.awaited.clear()
+    call = play.send()
+    assert play.options.awaited == ({} if is_cancelled else {play.options: call})
+    play.attempts.finish(SEVEN, START_S)
+    assert play.options.awaited == {}
+
+
+OFFER = replace(BUSY, user_fields={MOVED_FIELD: "1 2 40"})
+
+
+def test_a_returned_call_goes_to_the_idle_process_and_stays_after_four_moves():
+    play = Play(servers=(ONE,))
+    pick_idle = play.router.pick_idle = Mock(return_value=None)
+    stays = []
+    for _ in range(4):
+        assert play.end(OFFER) == AT_ONCE
+        stays.append(play.send().stays)
+    assert stays == [False, False, False, True]
+    assert [each.args[0].port for each in pick_idle.call_args_list] == [41] * 4
+
+
+@pytest.mark.parametrize("errno", [Errno.INTERNAL, Errno.STOPPING, Errno.LIMIT + 1])
+def test_only_a_refusal_for_a_limit_can_offer_a_move(errno):
+    assert type(Play(retries_max=0).end(replace(OFFER, error_code=errno))) is RpcError
+
+
+@pytest.mark.parametrize(("key", "servers"), [(b"key", 2), (OwnedKey(b"key"), 1)])
+def test_a_call_with_a_key_is_not_moved_and_one_with_an_owned_key_keeps_its_server(key, servers):
+    play = Play()
+    play.options.key = key
+    play.end(BUSY)
+    assert (play.send().stays, len(set(play.servers))) == (True, servers)
+
+
 def test_only_a_call_without_retries_is_pinned_to_its_server():
     assert Play(retries_max=0).send().pinned
     assert not Play(retries_max=1).send().pinned
@@ -331,6 +409,61 @@ def test_a_server_is_blamed_only_for_the_time_that_it_was_awaited(kind, latency_
     cut_short = spy(play.router, "cut_short")
     play.end(late, 1.0, 9.0)
     cut_short.assert_called_once_with(*play.servers, "Foo.x", START_S + 10.0, waited_s, 30.0)
+
+
+@pytest.mark.parametrize("outcome", [SEVEN, RAISED])
+def test_the_wait_for_a_place_is_no_latency(outcome):
+    play = Play()
+    succeeded, failed = spy(play.router, "succeeded"), spy(play.router, "failed")
+    call = play.send()
+    call.reply, call.started_s, call.unplaced_s = outcome, 3.0, 1.5
+    play.attempts.after(call, 10.0)
+    assert (succeeded.call_args.args[2] if outcome is SEVEN else failed.call_args.args[3]) == 5.5
+
+
+@pytest.mark.parametrize(("unplaced_s", "since_s"), [(0.0, 0.0), (0.5, 2.5)])
+def test_a_stream_has_waited_for_its_server_since_it_got_its_place(unplaced_s, since_s):
+    stream = fake_stream(True)
+    waited_s = spy(stream, "waited_s")
+    Play(stream=stream).end(SEVEN, 2.0, 3.0, unplaced_s=unplaced_s)
+    waited_s.assert_called_once_with(START_S + since_s, START_S + 5.0, True)
+
+
+@pytest.mark.parametrize(
+    ("failure", "fields", "report"),
+    [
+        (LATE, {}, "failed"),
+        (LATE, {"unplaced_s": 0.5}, "cut_short"),
+        (BROKEN, {"unplaced_s": 0.5}, "failed"),
+        (LATE, {"unplaced": True}, "released"),
+        (UNSENT, {"unplaced": True}, "failed"),
+    ],
+)
+def test_a_server_is_not_blamed_for_a_wait_for_a_place(failure, fields, report):
+    play = Play()
+    reports = {name: spy(play.router, name) for name in ("cut_short", "failed", "released")}
+    play.end(failure, takes_s=10.0, **fields)
+    assert next(name for name, each in reports.items() if each.called) == report
+    if report == "cut_short":
+        assert reports[report].call_args.args[-2:] == (9.5, 10.0)
+
+
+@pytest.mark.parametrize("errno", [111, Errno.TIMED_OUT, Errno.EOF, Errno.BAD_RESPONSE, Errno.TLS])
+def test_only_a_time_out_has_an_origin_and_only_garbage_a_status_for_grpcio(errno):
+    error = Play().end(CallFailure(errno, "", sent=True), origin="Stock.count")
+    assert error.origin == "Stock.count" * (errno == Errno.TIMED_OUT)
+    assert (error._grpc_code_ is not None) == (errno == Errno.BAD_RESPONSE)
+
+
+def test_an_idle_connection_is_free_only_if_nothing_was_sent():
+    stale = CallFailure(Errno.EOF, "closed", sent=True, stale=True)
+    assert Play().end(stale).text == "closed"
+
+
+def test_a_success_gives_the_throttle_a_part_of_a_token():
+    throttle = Mock()
+    Play().retry_on(RAISED, throttle).end(SEVEN)
+    throttle.count_success.assert_called_once_with()
 
 
 @pytest.mark.parametrize("outcome", [SEVEN, RAISED])
@@ -504,6 +637,27 @@ def test_grpcio_learns_which_time_ended_the_wait_for_a_list(wait_s, code):
     assert (play.attempts.after_wait(wait)._grpc_code_, shared._grpc_code_) == (code, None)
 
 
+@pytest.mark.parametrize(
+    ("given", "until_s"),
+    [
+        ({"timeout_s": 2.0, "own_timeout_s": 30.0}, 1.6),
+        ({"timeout_s": 0.125, "own_timeout_s": 30.0}, 0.1),
+        ({"timeout_s": 4.0, "own_timeout_s": 30.0}, 3.5),
+        ({"timeout_s": 2.0, "own_timeout_s": 30.0, "fails_fast": True}, 2.0),
+        ({"timeout_s": 2.0}, 2.0),
+    ],
+)
+def test_a_nested_call_stops_waiting_in_time_to_report_why(given, until_s):
+    play = Play(servers=(), **given)
+    assert play.route().until_s - START_S == pytest.approx(until_s, abs=1e-6)
+    assert play.route(until_s + 1).text == "no server of Foo is known"
+
+
+def test_a_nested_call_waits_for_a_ready_server_until_its_deadline():
+    play = Play(servers=(), timeout_s=2.0, own_timeout_s=30.0).wait_for_ready(ready=True)
+    assert play.route().until_s == START_S + 2.0
+
+
 def test_a_refused_token_is_tolerated_for_five_seconds():
     refusal = RpcError(StatusCode.UNAUTHENTICATED, "wrong token")
     play = Play().wait_for_ready(auth_error=refusal)
@@ -566,3 +720,104 @@ def test_the_last_refusal_awaits_the_registry_only_for_a_cached_list():
     assert type(Play(servers=(ONE,)).end(REFUSED)) is RpcError
     play = Play(servers=(ONE,), cached=True)
     assert play.end(REFUSED).event is play.router.registry_answered
+
+
+# -- the end ----------------------------------------------------------------------------
+
+
+def test_a_compressed_reply_is_inflated_and_a_damaged_one_is_an_error():
+    packed = replace(SEVEN, payload=zlib.compress(b"7"), compress_type=CompressType.ZLIB)
+    assert Play().attempts.finish(packed, START_S) == 7
+    with pytest.raises(RpcError) as caught:
+        Play().attempts.finish(replace(packed, payload=b"7"), START_S)
+    assert caught.value.errno == Errno.BAD_RESPONSE
+
+
+def counted(outcome, **given):
+    """End a call after 2.5 s; return the counts of its method."""
+    play = Play(**given)
+    play.options.dependency = Mock()
+    step = play.end(outcome)
+    (play.attempts.finish if type(step) is Reply else play.attempts.fail)(step, START_S + 2.5)
+    return play.options.dependency
+
+
+@pytest.mark.parametrize("outcome", [SEVEN, RAISED])
+def test_one_way_calls_and_streams_are_counted_without_a_duration(outcome):
+    counted(outcome).latency.add.assert_called_once_with(2.5)
+    for kind in ({"oneway": True}, {"stream": fake_stream(True)}):
+        counts = counted(outcome, **kind)
+        assert (counts.add_untimed.call_count, counts.latency.add.called) == (1, False)
+
+
+def causes_of(play, code, origin="", at_s=1.0):
+    """End a call with an error; return the causes under which it is counted."""
+    counts = play.options.dependency = Mock()
+    error = RpcError(code, "")
+    error.origin = origin
+    play.attempts.fail(error, START_S + at_s)
+    expiries = [each.kwargs["is_inherited"] for each in counts.add_expiry.call_args_list]
+    failures = [each.args[1] for each in counts.add_failure.call_args_list]
+    return failures + ["inherited" if each else "expired" for each in expiries]
+
+
+@pytest.mark.parametrize(
+    ("code", "origin", "is_sent", "causes"),
+    [
+        (StatusCode.INTERNAL, "", True, [Cause.ERROR]),
+        (StatusCode.INTERNAL, "Stock.count", True, [Cause.NESTED]),
+        (StatusCode.NOT_FOUND, "", True, [Cause.MISTAKE]),
+        (StatusCode.CANCELLED, "", True, [Cause.MISTAKE]),
+        (StatusCode.UNIMPLEMENTED, "", True, [Cause.MISFIT]),
+        (StatusCode.UNIMPLEMENTED, "", False, [Cause.ERROR]),
+    ],
+)
+def test_a_failure_is_counted_by_its_cause(code, origin, is_sent, causes):
+    play = Play()
+    if is_sent:
+        play.send()
+    assert causes_of(play, code, origin) == causes
+
+
+def test_the_usual_ends_of_streams_handlers_and_clients_are_no_failures():
+    stream, nested, closed = Play(stream=fake_stream(True)), Play(), Play()
+    nested.options.scope = SimpleNamespace(arrived_s=START_S)
+    closed.router.close("closed")
+    codes = StatusCode.CANCELLED, StatusCode.UNAVAILABLE, StatusCode.INTERNAL
+    found = [[len(causes_of(play, code)) for code in codes] for play in (stream, nested, closed)]
+    assert found == [[0, 0, 1], [0, 1, 1], [0, 0, 0]]
+
+
+@pytest.mark.parametrize(
+    ("own_timeout_s", "served_s", "causes"),
+    [(0.0, 11.0, ["expired"]), (30.0, 10.0, ["inherited"]), (30.0, 11.0, [])],
+)
+def test_an_inherited_expiry_counts_only_if_the_call_had_most_of_the_time(
+    own_timeout_s, served_s, causes
+):
+    play = Play(own_timeout_s=own_timeout_s)
+    play.options.scope = SimpleNamespace(arrived_s=START_S - served_s)
+    assert causes_of(play, StatusCode.DEADLINE_EXCEEDED, at_s=10.0) == causes
+
+
+@pytest.mark.parametrize(
+    ("code", "at_s", "is_trouble"),
+    [
+        (StatusCode.INTERNAL, 1.0, True),
+        (StatusCode.INVALID_ARGUMENT, 1.0, True),
+        (StatusCode.CANCELLED, 10.0, True),
+        (StatusCode.CANCELLED, 1.0, False),
+        (StatusCode.NOT_FOUND, 10.0, False),
+    ],
+)
+def test_an_error_notes_its_server_and_whether_it_is_an_ordinary_answer(code, at_s, is_trouble):
+    play = Play()
+    address = play.send().endpoint.address
+    hop = play.attempts.fail(RpcError(code, ""), START_S + at_s)._hop_
+    assert hop == ("Foo", "x", address, START_S, "", is_trouble)
+
+
+def test_an_error_that_calls_without_a_try_share_is_not_changed():
+    shared = RpcError(StatusCode.UNAVAILABLE, "down")
+    error = Play().attempts.fail(shared, START_S)
+    assert (error is shared, error.text, error._hop_.address) == (False, "down", "")

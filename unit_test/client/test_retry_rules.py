@@ -100,6 +100,7 @@ TABLE = {
 
     "1 a move": (MOVED, History(moves=MOVES_MAX - 1), terms(), resend(moves=MOVES_MAX)),
     "1 no move is left": (MOVED, History(moves=MOVES_MAX), terms(), fail()),
+    "1 too many moves": (MOVED, History(moves=MOVES_MAX + 1), terms(), fail()),
     "1 an idle connection": (STALE, NEW, terms(), resend(met_stale=True)),
     "1 a second one": (STALE, History(met_stale=True), terms(), fail()),
     "1 a second one, unplaced":
@@ -112,6 +113,8 @@ TABLE = {
     "2 committed": (replace(NO_SERVICE, committed=True), NEW, retrying(), fail()),
     "2 no method": (NO_METHOD, History(counted=1), retrying(), retry(counted=2)),
     "2 no retry is left": (NO_METHOD, History(counted=2), retrying(), fail()),
+    "2 too many retries": (NO_METHOD, History(counted=3), retrying(), fail()),
+    "2 one retry allows a search": (NO_SERVICE, NEW, terms(retries_max=1), retry(refusals=1)),
     "2 unproved skips rule 6": (UNPROVED, NEW, retrying(), fail()),
     "2 unproved but idempotent": (UNPROVED, NEW, retrying(idempotent=True), retry(counted=1)),
     "2 no server has it": (lacking(True, True, False), NEW, retrying(), fail()),
@@ -136,6 +139,8 @@ TABLE = {
     "4 too late": (RECALLED, NEW, terms(NOW_S), fail()),
     "4 then busy": (BUSY, WAS_RECALLED, terms(), retry(0.2)),
     "4 then perhaps executed": (BROKEN, WAS_RECALLED, terms(), fail()),
+    "4 the drain is long over": (BUSY, History(drain_ends_s=NOW_S - 1), terms(), fail()),
+    "4 time for the pause": (BUSY, WAS_RECALLED, terms(NOW_S + 0.21), retry(0.2)),
     "4 the drain is over": (BUSY, History(drain_ends_s=NOW_S), terms(), fail()),
     "4 no time for the pause": (BUSY, WAS_RECALLED, terms(NOW_S + 0.2), fail()),
     "4 closed": (BUSY, WAS_RECALLED, terms(closed=True), fail()),
@@ -154,6 +159,8 @@ TABLE = {
     "6 only counted retries limit it":
         (UNSENT, History(retries=5), retrying(), retry(takes=CREDIT, retries=6, counted=1)),
     "6 no retry is left": (UNSENT, History(counted=2), retrying(), fail()),
+    "6 too many retries": (UNSENT, History(counted=3), retrying(), fail()),
+    "6 no time for the pause": (BUSY, NEW, retrying(NOW_S + 0.003), fail()),
     "6 idempotent": (BROKEN, NEW, retrying(idempotent=True), retry(takes=CREDIT, counted=1)),
     "6 perhaps executed": (BROKEN, NEW, retrying(), fail()),
     "6 no credit": (BUSY, NEW, retrying(has_credit=False), fail()),
@@ -191,6 +198,27 @@ def test_the_first_rule_that_allows_a_try_decides(name):
     failed, history, allowed, (action, delay_s, takes, changes) = TABLE[name]
     expected = Decision(action, replace(history, **changes), delay_s, **dict.fromkeys(takes, True))
     assert decide(failed, history, allowed, NOW_S) == expected
+
+
+@pytest.mark.parametrize("name", [name for name in TABLE if name.endswith("too late")])
+def test_a_deadline_that_has_passed_counts_like_one_that_has_just_come(name):
+    failed, history, allowed, _ = TABLE[name]
+    assert decide(failed, history, allowed, NOW_S + 1) == decide(failed, history, allowed, NOW_S)
+
+
+@pytest.mark.parametrize(("random", "delay_s"), [(0.0, 0.1), (0.25, 0.15), (1.0, 0.3)])
+def test_a_recalled_call_pauses_for_100_to_300_ms(random, delay_s):
+    decision = decide(BUSY, WAS_RECALLED, replace(terms(), random=random), NOW_S)
+    assert decision.delay_s == pytest.approx(delay_s)
+
+
+def test_a_call_moves_four_times_at_most():
+    history, actions = NEW, []
+    for _ in range(5):
+        decision = decide(MOVED, history, terms(), NOW_S)
+        history = decision.history
+        actions.append(decision.action)
+    assert actions == [Action.RESEND] * 4 + [Action.FAIL]
 
 
 @pytest.mark.parametrize(
