@@ -3,11 +3,11 @@
 from collections import Counter
 from itertools import pairwise
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from center.core.key_loads import AWAKE_S, MOVES_MAX, MOVES_S, RETRY_S, STAY_S, LoadWatch
-from center.core.key_moves import ServerLoad, balancing_moves
 from center.core.succession import VACANT_S
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.balancing.tags import FIXED_WEIGHT
@@ -103,6 +103,19 @@ def test_the_fewest_slots_even_the_load():
         "a had 1.60 times its share of the load",
         "b had 1.20 times its share of the load",
     ]
+
+
+def test_the_factors_keep_the_numbers_of_slots_that_the_moves_have_left():
+    fleet = tenants((0, 0, 0, 0))
+    fleet.report("d", Claim("d"), weight=2.0)
+    fleet.hand_over(3)
+    for name, count in zip("abcd", (8, 4, 4, 4), strict=True):
+        fleet.give(name, *[0.1] * count)
+    fleet.run(45)
+    assert fleet.moved
+    for name, grant in fleet.grants().items():
+        usual = KEY_SLOTS * (2 if name == "d" else 1) / 5
+        assert grant.factor == round(1e6 * len(fleet.slots_of(name)) / usual)
 
 
 def test_a_slot_that_is_too_hot_keeps_its_server_to_itself():
@@ -465,14 +478,7 @@ def test_a_hot_slot_keeps_its_server_through_a_change_at_night(placed):
     assert len(placed.slots_of("a")) == 1
 
 
-# -- the choice of slots --------------------------------------------------------------
-
-
-@pytest.mark.parametrize(("margin", "moved"), [(0.0, 1), (2.0, 0)])
-def test_a_server_whose_excess_may_be_chance_gives_nothing(margin, moved):
-    slots = dict.fromkeys(range(21), 1.0), dict.fromkeys(range(21, 39), 1.0)
-    servers = [ServerLoad(name, 1.0, each, margin) for name, each in zip("ab", slots, strict=True)]
-    assert len(balancing_moves(servers, ())) == 2 * moved
+# -- the estimates --------------------------------------------------------------------
 
 
 def test_slots_with_few_calls_count_as_equal():
@@ -485,32 +491,283 @@ def test_slots_with_few_calls_count_as_equal():
     assert fleet.moved > 400  # A third of its slots are 683.
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_no_choice_raises_the_highest_load_or_moves_a_slot_twice(seed):
-    rng = Random(seed)
-    servers = [
-        ServerLoad(str(each), rng.choice((1, 1, 2)), {}) for each in range(rng.randint(2, 30))
-    ]
-    for slot in range(KEY_SLOTS):
-        server = servers[slot % len(servers)]
-        server.slots[slot] = load = rng.paretovariate(0.9) * (rng.random() < 0.3)
-        server.load += load
-    before = max(each.load / each.weight for each in servers)
-    hottest = max(max(each.slots.values()) for each in servers)
-    level = sum(each.load for each in servers) / sum(each.weight for each in servers)
-    moves = balancing_moves(servers, fixed=())
-    assert len({each.slot for each in moves}) == len(moves)
-    after = max(each.load / each.weight for each in servers)
-    assert after <= max(before, 1.1 * level)
-    assert after <= 1.25 * max(level, hottest)
-
-
-def test_of_two_servers_one_can_have_a_slot_to_itself():
-    servers = [ServerLoad("a", 1.0, {0: 5.0, 1: 1.0}), ServerLoad("b", 1.0, {2: 1.0, 3: 1.0})]
-    assert balancing_moves(servers, ()) == [(1, "a", "b")]
-
-
 def test_nothing_moves_between_servers_that_have_lost_their_slots():
     watch = LoadWatch(0.0)
     watch.uneven = ["a"]
     assert watch.moves({"a": []}, 0.0) == ([], {})
+
+
+class Watch(LoadWatch):
+    """Reads made-up reports. An even load is 2, and each server has 100 slots."""
+
+    def __init__(self, alone=""):
+        super().__init__(1000.0)
+        self.now_s, self.alone, self.reports = 1000.0, alone, {}
+
+    def read(self, periods=5, **servers):
+        """Let each server send a report, or a load, for some periods; return the uneven ones."""
+        given = {k: each if type(each) is dict else report(each) for k, each in servers.items()}
+        for _ in range(periods):
+            self.now_s += PERIOD_S
+            self.reports = {
+                name: SimpleNamespace(number=self.now_s, **each) for name, each in given.items()
+            }
+            self.read_again()
+        return "".join(self.uneven)
+
+    def read_again(self):
+        self.look(self.reports, self.alone, self.reports.get, self.now_s)
+
+    def search(self, slots=100):
+        owned = {k: list(range(n * slots, (n + 1) * slots)) for n, k in enumerate(self.reports)}
+        return self.moves(owned, self.now_s)
+
+
+def report(load, busy=0.75, noise=0.0, listed=(), weight=1.0, **more):
+    """Return what the leader knows of a server. `listed` has slots with their calls and loads."""
+    span_us = 5_000_000
+    evidence = SimpleNamespace(load=busy, fault_share=more.get("faults", 0.0))
+    health = SimpleNamespace(value=more.get("health", 1.0))
+    return {
+        "adapts": True,
+        "rating": SimpleNamespace(configured=weight, evidence=evidence, health=health),
+        "span_us": span_us,
+        "load": load,
+        "calls": round(1000 * load / more.get("call_time", 1.0)),
+        "work_us": round(load * span_us),
+        "held_back_us": round(more.get("held_back", 0.0) * span_us),
+        "noise_us": round(noise * span_us),
+        "busiest": lambda: ((slot, calls, it * span_us) for slot, calls, it in listed),
+    }
+
+
+@pytest.mark.parametrize(
+    ("load", "facts", "is_over"),
+    [
+        (2.5, {}, False),
+        (2.52, {}, True),
+        (2.5, {"listed": [(0, 9, 0.125)]}, True),  # One slot can mend it.
+        (2.5, {"listed": [(0, 9, 0.12)]}, False),
+        (2.22, {"listed": [(0, 9, 1.0)]}, True),
+        (2.18, {"listed": [(0, 9, 1.0)]}, False),
+        (2.75, {"noise": 0.13}, True),
+        (2.75, {"noise": 0.15}, False),  # Its excess is within four deviations.
+        (3.0, {"noise": 1.0}, False),
+        (3.02, {"noise": 1.0}, True),
+        (2.75, {"busy": 0.5}, True),
+        (2.75, {"busy": 0.48}, False),
+        (2.7, {"busy": 0.34, "held_back": 0.9}, True),  # A third of its work waits for workers.
+        (2.7, {"busy": 0.33, "held_back": 0.9}, False),
+    ],
+)
+def test_a_busy_server_is_over_its_share_from_a_tolerance_and_beyond_chance(load, facts, is_over):
+    assert ("a" in Watch().read(a=report(load, **facts), b=4 - load)) == is_over
+
+
+@pytest.mark.parametrize(("swing", "is_over"), [(0.13, True), (0.15, False)])
+def test_the_scatter_of_the_periods_counts_as_chance(swing, is_over):
+    watch = Watch()
+    for step in (-1, 1, 0, 1, -1):
+        watch.read(1, a=2.75 + step * swing, b=1.25)
+    assert ("a" in watch.uneven) == is_over
+
+
+@pytest.mark.parametrize(
+    ("load", "facts", "others_busy", "is_under"),
+    [
+        (1.18, {}, 0.5, True),
+        (1.22, {}, 0.5, False),
+        (1.18, {}, 0.48, False),
+        (1.0, {"noise": 0.1}, 0.5, True),
+        (1.0, {"noise": 0.12}, 0.5, False),
+    ],
+)
+def test_a_server_is_under_its_share_below_three_fifths_if_most_are_busy(
+    load, facts, others_busy, is_under
+):
+    other = report((6 - load) / 2, others_busy)
+    assert Watch().read(a=report(load, 0.1, **facts), b=other, c=other) == "a" * is_under
+
+
+def test_one_of_the_last_five_periods_can_show_that_a_server_is_not_under_its_share():
+    watch = Watch()
+    watch.read(20, a=0.5, b=2.75, c=2.75)
+    watch.read(1, a=1.4, b=2.75, c=2.75)
+    assert ["a" in watch.read(n, a=0.5, b=2.75, c=2.75) for n in (4, 1)] == [False, True]
+
+
+def test_an_estimate_needs_five_different_periods_of_each_server():
+    watch = Watch()
+    watch.read(4, a=2.75, b=1.25)
+    watch.read_again()
+    assert (watch.uneven, watch.look_s) == ([], watch.now_s + 3)
+    assert watch.read(1, a=2.75, b=1.25) == "a"
+    watch.restart("b", True, watch.now_s)
+    assert (watch.uneven, watch.look_s) == ([], watch.now_s + 7)
+    assert [watch.read(periods, a=2.75, b=1.25) for periods in (4, 1)] == ["", "a"]
+
+
+def test_the_first_period_is_left_out_once_there_are_five_others():
+    watch = Watch()
+    watch.read(1, a=0.0, b=1.25)
+    assert [watch.read(periods, a=2.75, b=1.25) for periods in (4, 1)] == ["", "a"]
+
+
+@pytest.mark.parametrize(
+    ("busy", "faults", "demand"), [(0.9, 0.2, 1.25), (1.0, 0.9, 2.0), (0.88, 0.2, 1.0)]
+)
+def test_a_full_server_was_asked_for_up_to_twice_the_work_that_it_reports(busy, faults, demand):
+    watch = Watch()
+    watch.read(a=report(3.0, busy, faults=faults), b=1.0)
+    ratios = watch.search()[1]
+    assert (ratios["a"] / ratios["b"], ratios["a"] + ratios["b"]) == pytest.approx((3 * demand, 2))
+
+
+@pytest.mark.parametrize(("call_time", "scale"), [(2.0, 1.0), (0.5, 2.0), (0.8, 1.25), (0.1, 3.0)])
+def test_the_quicker_calls_of_a_heavier_server_count_like_those_of_the_lightest(call_time, scale):
+    watch = Watch()
+    watch.read(a=report(12.0, weight=2.0), b=report(2.0, weight=6.0, call_time=call_time))
+    ratios = watch.search()[1]
+    level = (12 + 2 * scale) / 8
+    assert ratios == pytest.approx({"a": 6 / level, "b": scale / 3 / level})
+
+
+@pytest.mark.parametrize(
+    ("load", "weight", "uneven"),
+    [(9.0, 1.0, "b"), (9.0, 3.0, "b"), (6.7, 3.0, "b"), (6.6, 3.0, "")],
+)
+def test_a_server_that_one_slot_keeps_above_the_level_does_not_raise_it(load, weight, uneven):
+    assert Watch(alone="a").read(a=report(load, weight=weight), b=2.51, c=1.49) == uneven
+
+
+@pytest.mark.parametrize(("load", "cooled"), [(1.0, ["a"]), (1.2, ["a"]), (1.22, [])])
+def test_a_lone_slot_has_cooled_at_three_fifths_of_the_mean(load, cooled):
+    watch = Watch(alone="az")
+    watch.read(a=load, b=5.5 - load, c=0.5)
+    assert watch.cooled == cooled
+
+
+def resting():
+    """Return a watch whose uneven load has stood for five minutes."""
+    watch = Watch()
+    assert [watch.read(periods, a=3.5, b=2.0) for periods in (41, 1, 18)] == ["a", "", ""]
+    return watch
+
+
+@pytest.mark.parametrize(
+    ("load", "wakes"), [(3.65, True), (3.63, False), (3.35, True), (3.37, False)]
+)
+def test_a_jump_of_four_percent_lets_slots_move_after_a_further_period(load, wakes):
+    watch = resting()
+    assert [watch.read(periods, a=load, b=2.0) for periods in (5, 1)] == ["", "a" * wakes]
+
+
+@pytest.mark.parametrize(("noise", "wakes"), [(0.3, True), (0.36, False)])
+def test_a_jump_must_be_beyond_five_deviations(noise, wakes):
+    watch = Watch()
+    watch.read(60, a=report(4.5, noise=noise), b=1.0)
+    assert ("a" in watch.read(6, a=report(5.5, noise=noise), b=1.0)) == wakes
+
+
+@pytest.mark.parametrize(
+    ("drift", "wakes"), [(0.19, False), (0.22, True), (-0.19, False), (-0.22, True)]
+)
+def test_a_drift_of_a_fifth_lets_slots_move(drift, wakes):
+    watch = Watch()
+    watch.read(50, a=6.0, b=2.0)
+    seen = [watch.read(1, a=6.0 * (1 + drift * min(1, n / 100)), b=2.0) for n in range(125)]
+    assert any(seen) == wakes
+
+
+def test_work_that_only_waits_is_no_change():
+    watch = resting()
+    assert watch.read(30, a=report(5.0, held_back=1.5), b=2.0) == ""
+
+
+def test_a_small_jump_in_a_noisy_load_shows_after_twelve_periods():
+    watch = Watch()
+    watch.read(60, a=report(4.5, noise=0.36), b=1.0)
+    seen = [watch.read(1, a=report(5.45, noise=0.36), b=1.0) for _ in range(14)]
+    assert seen.index("ab") == 12
+
+
+def test_a_server_whose_report_covers_no_time_is_left_out():
+    assert Watch().read(a=2.75, b=1.25, c=report(9.0) | {"span_us": 0}) == "a"
+
+
+def test_the_next_search_comes_after_fifteen_seconds():
+    watch = Watch()
+    watch.read(a=2.75, b=1.25)
+    watch.search()
+    assert [watch.read(1, a=2.75, b=1.25) for _ in range(4)] == ["", "", "a", "a"]
+
+
+@pytest.mark.parametrize(("movable", "moves"), [(0.07, 0), (0.09, 1)])
+def test_moves_must_change_an_uneven_load_by_four_percent_of_its_share(movable, moves):
+    watch = Watch()
+    listed = [(0, 9, 1.3), (1, 9, 1.3), (2, 9, movable), (3, 9, 0.11 - movable)]
+    watch.read(a=report(2.71, listed=listed), b=report(1.29, listed=[(100, 9, 1.29)]))
+    assert len(watch.search()[0]) == moves
+
+
+def test_the_failed_calls_of_a_full_server_raise_the_loads_of_its_listed_slots_too():
+    watch = Watch()
+    listed = [(slot, 9, 0.125) for slot in range(16)]
+    watch.read(a=report(2.0, 1.0, listed=listed, faults=0.5), b=2.0)
+    assert [each.slot for each in watch.search()[0]] == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(("is_for_load", "uneven"), [(True, ""), (False, "a")])
+def test_a_move_for_another_reason_than_the_load_lets_slots_move(is_for_load, uneven):
+    watch = resting()
+    watch.restart("", is_for_load, watch.now_s)
+    assert watch.read(1, a=3.5, b=2.0) == uneven
+
+
+@pytest.mark.parametrize(("calls", "moved"), [(8, [7]), (7, list(range(25)))])
+def test_a_slot_has_a_load_of_its_own_from_eight_calls(calls, moved):
+    watch = Watch()
+    for each in (calls - 4, 1, 1, 1, 1):
+        watch.read(1, a=report(2.7, listed=[(7, each, 0.7)]), b=1.3)
+    assert [each.slot for each in watch.search()[0]] == moved
+
+
+@pytest.mark.parametrize(
+    ("facts", "takers"),
+    [({}, "bc"), ({"busy": 0.88}, "bc"), ({"busy": 0.9}, "c"), ({"health": 0.9}, "c")],
+)
+def test_a_server_that_is_full_or_failing_with_little_work_takes_nothing(facts, takers):
+    watch = Watch()
+    watch.read(a=3.0, b=report(1.5, **facts), c=1.5)
+    assert {each.taker for each in watch.search()[0]} == set(takers)
+
+
+@pytest.mark.parametrize(
+    ("facts", "givers"),
+    [
+        ({"busy": 0.4}, "ab"),
+        ({"busy": 0.38}, "a"),
+        ({"noise": 0.32}, "ab"),
+        ({"noise": 0.35}, "a"),  # Its excess is within two deviations.
+    ],
+)
+def test_a_second_server_gives_unless_it_is_calm_or_its_excess_may_be_chance(facts, givers):
+    watch = Watch()
+    watch.read(a=3.0, b=report(2.3, **facts), c=1.35, d=1.35)
+    assert {each.giver for each in watch.search()[0]} == set(givers)
+
+
+def test_all_others_fill_a_server_that_is_the_only_uneven_one():
+    watch, noisy = Watch(), report(2.4, noise=1.0)
+    assert watch.read(a=1.0, b=noisy, c=noisy, d=noisy, e=1.8) == "a"
+    assert {each[1:] for each in watch.search()[0]} == {("b", "a"), ("c", "a"), ("d", "a")}
+
+
+def test_moves_are_counted_for_a_minute_and_their_slots_stay_for_two():
+    watch = Watch()
+    moved = {}
+    for at_s in range(0, 135, 15):
+        assert "a" in watch.read(3 if moved else 5, a=3.9, b=0.1)
+        moved[at_s] = [each.slot for each in watch.search(slots=2048)[0]]
+    assert [len(each) for each in moved.values()] == [977, 388, 0, 0, 683, 0, 0, 0, 977]
+    assert moved[120] == moved[0]

@@ -2,8 +2,9 @@
 
 import pytest
 
+from center.core.assignment import Assigned
 from center.core.move_log import KEPT_MAX, KEPT_PER_SERVICE_MAX, NAMED_MAX, MoveLog
-from center.core.succession import VACANT_S
+from center.core.succession import VACANT_S, Succession
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.balancing.tags import SHARE
 from libevrpc.cluster.clustermap import ServerState
@@ -113,6 +114,26 @@ def test_a_server_that_joins_much_later_replaces_nobody(fleet):
     fleet.now_s += VACANT_S
     fleet.report("A", Claim("new"))
     assert "A" not in fleet.shares()
+
+
+def table_with(**counts):
+    owners = b"".join(bytes([seat, 0]) * count for seat, count in enumerate(counts.values()))
+    return Assigned(tuple(counts), owners)
+
+
+@pytest.mark.parametrize(("later_s", "factor"), [(299, 7), (300, 1), (301, 1)])
+def test_a_place_is_kept_with_its_factor_for_five_minutes(later_s, factor):
+    succession, factors = Succession(), {"new": 1}
+    succession.apply(table_with(a=2048, b=2048), {"a": 7}, ["b"], [], [], 1000)
+    succession.apply(table_with(b=4096), factors, ["b", "new"], ["new"], [], 1000 + later_s)
+    assert factors == {"new": factor}
+
+
+@pytest.mark.parametrize(("slots", "replaces"), [(511, True), (512, False), (513, False)])
+def test_a_server_with_half_of_its_share_replaces_nobody(slots, replaces):
+    table = table_with(old=1024, new=slots, b=1024, c=1024, d=1024 - slots)
+    after = Succession().apply(table, {}, ["new", *"bcd"], ["new"], [], 0)
+    assert (after.addresses[0] == "new") == replaces
 
 
 def test_a_drained_server_is_replaced_and_gets_a_share_if_it_resumes(fleet):
