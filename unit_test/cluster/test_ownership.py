@@ -51,6 +51,18 @@ def test_a_malformed_tag_is_ignored(text):
     assert not grants_in([f"evrpc-grant={text}"])
 
 
+@pytest.mark.parametrize(
+    ("slot", "text"), [(7, "gA=="), (15, "AIA="), (16, "AAAB"), (63, "AAAAAAAAAIA=")]
+)
+def test_a_set_of_slots_takes_as_few_bytes_as_its_highest_slot_needs(slot, text):
+    assert Claim("s", busy=1 << slot).tag("a.B") == f"evrpc-claim=s:1:0:{text}:a.B"
+
+
+def test_a_factor_counts_in_millionths_and_is_left_out_if_it_is_one():
+    tags = [replace(A, factor=each).tag("a.B") for each in (999_999, 1_000_000, 1_000_001)]
+    assert [each.split(":")[4] for each in tags] == ["0/999999", "0", "0/1000001"]
+
+
 def test_a_damaged_set_of_slots_releases_none():
     assert claims_in(["evrpc-claim=s:1:7:B:a.B"])["a.B"].busy == ALL
 
@@ -279,6 +291,37 @@ def test_a_server_notices_centers_that_do_not_answer_claims(new):
     new.want(True)
     new.take(part(a=new.claim, b=None))
     assert (new.is_ignored, new.served_count, new.undeclared) == (True, False, [])
+
+
+@pytest.mark.parametrize("seat", [1, 255, 256, 257, 515])
+def test_a_server_finds_its_slots_at_any_seat_of_a_large_table(new, seat):
+    rows = [ServerEntry(f"other{number}", (SERVICE,)) for number in range(600)]
+    rows[seat] = ServerEntry("a", (SERVICE,), tags=(A.tag(SERVICE),))
+    owners = b"".join((slot % 600).to_bytes(2, "little") for slot in range(KEY_SLOTS))
+    table = ServiceTable((SERVICE,), tuple(range(600)), owners)
+    new.want(True)
+    new.take(ClusterMap("c", 1, 1, tuple(rows), (table,)))
+    served = [slot for slot, fence in enumerate(new.fences) if fence]
+    assert served == list(range(seat, KEY_SLOTS, 600))
+
+
+def test_each_held_slot_names_its_own_holder_whatever_the_order_of_the_names(owner):
+    rows = {"A": replace(C, held=0b100100), "a": A, "b": replace(B, held=0b1001000)}
+    owner.take(part("aaAbb", **rows))
+    assert [*map(owner.other_holder, range(8))] == ["", "", "A", "b", "", "A", "b", ""]
+    assert [*map(owner.other_owner, range(1, 4))] == [None, ("A", 12), ("b", 11)]
+    assert owner.other_owner(2, sent_fence=13) is None
+
+
+def test_a_release_of_slots_that_are_not_closing_changes_nothing(owner):
+    owner.take(part("ab", a=replace(A, hold=20, held=0b10), b=B))
+    assert owner.release(0b101) == Change()
+    assert (owner.fences[:3], owner.closing, owner.served_count) == ([10, 10, 0], 0b10, 1)
+
+
+def test_a_further_slot_needs_a_fence_that_is_higher_by_one(owner):
+    assert owner.take(part("aaab", a=replace(A, fence=11), b=B)) == Change()
+    assert owner.fences[:4] == [10, 10, 11, 0]
 
 
 def test_a_table_of_another_size_grants_nothing(new):

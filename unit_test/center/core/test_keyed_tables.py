@@ -226,6 +226,52 @@ def test_weights_and_shares_decide_the_number_of_slots():
     assert fleet.shares() == {"canary": 1.0}
 
 
+def with_factors(fleet, **factors):
+    """Let a new leader find these factors in the map, and weights of 3 for "a" and 2 otherwise."""
+    rows = []
+    for row in fleet.map.servers:
+        grant = replace(grants_in(row.tags)[KEYED], factor=factors[row.address])
+        rows.append(replace(row, tags=(grant.tag(KEYED),)))
+    fleet.map = replace(fleet.map, servers=tuple(rows))
+    fleet.elect()
+    for name in factors:
+        fleet.report(name, Claim(name), weight=3.0 if name == "a" else 2.0)
+    fleet.hand_over(3)
+    return fleet
+
+
+def test_slots_are_in_proportion_to_weight_times_factor_and_a_newcomer_gets_the_mean():
+    fleet = with_factors(Fleet("ab"), a=500_000, b=3_000_000)
+    assert fleet.shares() == {"a": 0.2, "b": 0.8}
+    fleet.report("c", Claim("c"), weight=5.0)
+    assert fleet.grants()["c"].factor == 1_500_000
+    assert fleet.shares() == {"a": 0.1, "b": 0.4, "c": 0.5}
+
+
+def test_each_server_with_the_factor_zero_has_exactly_one_slot():
+    fleet = with_factors(Fleet("abcd"), a=0, b=0, c=0, d=700_000)
+    assert Counter(fleet.owners()) == {"a": 1, "b": 1, "c": 1, "d": KEY_SLOTS - 3}
+
+
+@pytest.mark.parametrize(
+    ("percents", "shares"), [((10, 30), (0.6, 0.1, 0.3)), ((50, 25), (0.25, 0.5, 0.25))]
+)
+def test_several_canaries_get_their_shares_of_all_slots(percents, shares):
+    fleet = Fleet("a")
+    fleet.report("a", Claim("a"), weight=3.0)
+    for name, percent in zip("bc", percents, strict=True):
+        fleet.report(name, Claim(name), tags=(f"{SHARE}{percent}",))
+        fleet.hand_over()
+    assert fleet.shares() == dict(zip("abc", shares, strict=True))
+
+
+def test_a_change_of_weights_is_named_as_the_reason_of_its_moves():
+    fleet = Fleet("ab")
+    fleet.wait(6)
+    fleet.report("b", Claim("b"), weight=3.0)
+    assert fleet.reasons() == ["the servers or their weights have changed"]
+
+
 def test_a_suspect_keeps_its_slots_and_a_newcomer_waits():
     fleet = Fleet("ab")
     owners = fleet.owners()
