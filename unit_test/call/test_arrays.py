@@ -1,6 +1,7 @@
 """Long arrays travel without copies, and a program may still change them as soon as before."""
 
 import asyncio
+import base64
 import json
 import threading
 
@@ -10,6 +11,7 @@ from numpy.typing import NDArray
 
 from libevrpc import ContentType, RpcError, UsageError, service
 from libevrpc.encoding.typed.codec import Codec
+from libevrpc.encoding.values import VALUES_MAX
 
 pytestmark = pytest.mark.virtual
 
@@ -167,3 +169,41 @@ def test_json_may_have_nested_lists_for_an_array(hint, text, expected):
     else:
         with pytest.raises(RpcError, match=expected):
             read()
+
+
+def from_json(hint, value):
+    return Codec(hint).decode(json.dumps(value).encode(), ContentType.JSON)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "shape", "data", "problem"),
+    [
+        ("<i2", [3, 1], bytes(6), ""),
+        ("<i2", [3, 1], bytes(4), "does not fit 4 bytes"),
+        ("<i2", [3, 1], bytes(8), "does not fit 8 bytes"),
+        ("<i2", [300], bytes(600), ""),
+        ("|u1", [], bytes(1), ""),
+        ("|u1", [1] * 32, bytes(1), ""),
+        ("|u1", [1] * 65, bytes(1), "up to 64 lengths"),
+        ("|u1", [-1], b"", "up to 64 lengths"),
+        ("|u1", [VALUES_MAX, 0], b"", ""),
+        ("|u1", [VALUES_MAX + 1, 0], b"", "does not fit 0 bytes"),
+        (">U1", [1], (0x10FFFF).to_bytes(4), ""),
+        (">U1", [1], (0x110000).to_bytes(4), "no Unicode text"),
+        ("<U1", [0], b"", ""),
+    ],
+    ids=lambda each: str(each)[:20],
+)
+def test_the_shape_and_the_data_of_an_array_must_agree(dtype, shape, data, problem):
+    value = {"dtype": dtype, "shape": shape, "data": base64.b64encode(data).decode()}
+    if problem:
+        with pytest.raises(RpcError, match=problem):
+            from_json(numpy.ndarray, value)
+    else:
+        array = from_json(numpy.ndarray, value)
+        assert (array.dtype.str, list(array.shape), array.tobytes()) == (dtype, shape, data)
+
+
+def test_nested_lists_may_have_the_whole_range_of_their_type():
+    assert from_json(NDArray[numpy.int8], [-128, 127]).tolist() == [-128, 127]
+    assert from_json(NDArray[numpy.int8], []).dtype == "int8"

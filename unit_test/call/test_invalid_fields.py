@@ -72,6 +72,7 @@ class Catalog:
         span: Span | None = None,
         tags: Annotated[list[str], msgspec.Meta(max_length=1)] = (),
     ) -> None: ...
+    def move(self, product: Product, shelf: int) -> None: ...
     def link(self, node: Node) -> None: ...
     def load(self, lines: Iterator[Line]) -> None:
         list(lines)
@@ -180,6 +181,31 @@ def test_the_list_has_bounds_and_says_that_it_was_cut(refusal, method, message, 
     assert fields_of(error)[0].startswith(first)
     assert len(error.details["invalid-fields"].encode("ascii")) <= invalid_fields.LIST_BYTES_MAX
     assert error.details["invalid-fields-cut"] == "true"
+
+
+@pytest.mark.parametrize(("spare", "entries"), [(1, 3), (0, 3), (-1, 2)])
+def test_the_list_may_fill_its_bytes_but_one(refusal, monkeypatch, spare, entries):
+    size = len(refusal("order", {"lines": [BAD] * 3}).details["invalid-fields"])
+    monkeypatch.setattr(invalid_fields, "LIST_BYTES_MAX", size + 1 + spare)
+    error = refusal("order", {"lines": [BAD] * 3})
+    assert (len(fields_of(error)), "invalid-fields-cut" in error.details) == (entries, spare < 0)
+
+
+@pytest.mark.parametrize(("depth", "is_cut"), [(14, False), (15, False), (16, True)])
+def test_the_search_goes_sixteen_levels_deep(refusal, depth, is_cut):
+    error = refusal("link", {"node": chain(depth)})
+    assert (len(fields_of(error)), "invalid-fields-cut" in error.details) == (depth, is_cut)
+
+
+@pytest.mark.parametrize(("spare", "is_cut"), [(1, False), (0, False), (-1, True)])
+def test_each_part_and_each_problem_counts_as_64_bytes_of_the_search(monkeypatch, spare, is_cut):
+    product = b'{"sku":"","inStock":-1}'
+    needed = (len(product) + 64) + 2 * 64 + (len(b"0") + 64)
+    monkeypatch.setattr(invalid_fields, "READ_BYTES_MAX", needed + spare)
+    method = contract_of(Catalog).methods["move"]
+    with pytest.raises(RpcError) as caught:
+        method.decode_request(b'{"product":%b,"shelf":0}' % product, JSON)
+    assert ("invalid-fields-cut" in caught.value.details) == is_cut
 
 
 def test_a_malformed_message_has_no_fields():

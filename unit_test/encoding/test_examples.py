@@ -11,8 +11,10 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Generic, Literal, TypeVar
+from uuid import UUID
 
 import msgspec
+import numpy as np
 import pydantic
 import pytest
 from msgspec import Meta
@@ -24,6 +26,7 @@ from libevrpc.call.contract import contract_of
 from libevrpc.encoding.typed.codec import JSON
 from libevrpc.encoding.typed.declared import limits_of
 from libevrpc.encoding.typed.examples import example_request
+from libevrpc.encoding.typed.pattern_texts import text_matching
 from libevrpc.server.services.typed_services import offer_of_class
 
 Text = TypeVar("Text", bound=str)
@@ -168,6 +171,89 @@ def test_it_suits_formats_recursions_and_aliases(hint):
 )
 def test_it_is_plain_where_nothing_else_is_needed(hint, expected):
     assert json.dumps(offered(hint)) == json.dumps(expected)
+
+
+@pytest.mark.parametrize(
+    ("kind", "limits", "expected"),
+    [
+        (int, {"gt": 0}, 1),
+        (int, {"lt": 0}, -1),
+        (int, {"ge": 7}, 7),
+        (int, {"gt": 7}, 8),
+        (int, {"lt": -7}, -8),
+        (int, {"ge": 11, "multiple_of": 5}, 15),
+        (int, {"le": -11, "multiple_of": 5}, -15),
+        (float, {"gt": 2.25, "lt": 2.75}, 2.5),
+        (float, {"gt": 0.6, "multiple_of": 0.25}, 0.75),
+        (Decimal, {"gt": 0.1, "lt": 0.2}, "0.15"),
+        (str, {"min_length": 3, "max_length": 9}, "aaa"),
+        (str, {"min_length": 10_000}, "a" * 10_000),
+        (str, {"min_length": 10_001}, ""),
+        (bytes, {"min_length": 3}, "YWFh"),
+        (list[int], {"min_length": 3}, [0, 0, 0]),
+        (list[pydantic.constr(min_length=3333)], {"min_length": 3}, ["a" * 3333] * 3),
+        (list[pydantic.constr(min_length=3334)], {"min_length": 3}, [""] * 3),
+        (list[pydantic.constr(min_length=10_000)], {}, ["a" * 10_000]),
+        (set[pydantic.conint(ge=5)], {"min_length": 4}, [5, 6, 7, 8]),
+        (dict[str, bool], {"min_length": 2}, {"": False, "1": False}),
+        (pydantic.UUID4, {}, "00000000-0000-4000-8000-000000000000"),
+        (UUID, {}, "00000000-0000-0000-0000-000000000000"),
+        (datetime, {}, "2000-01-01T00:00:00Z"),
+        (pydantic.PostgresDsn, {}, "postgres://example.com/"),
+        (pydantic.AnyUrl, {}, "https://example.com/"),
+        (np.ndarray, {}, {"dtype": "<f4", "shape": [0], "data": ""}),
+        (TypeVar("Either", int, str), {}, 0),
+        (int | str, {}, 0),
+    ],
+    ids=lambda each: str(each)[:30],
+)
+def test_it_is_the_plainest_value_that_its_limits_allow(kind, limits, expected):
+    hints = {"value": Annotated[kind, Field(**limits)]}
+    assert example_request(hints, {"value": None}) == {"value": expected}
+
+
+@pytest.mark.parametrize(
+    ("pattern", "length", "expected"),
+    [
+        ("(GET|PUT) /[0-9]+", 0, "GET /0"),
+        ("x*y{2,3}", 0, "yy"),
+        ("x*y{2,3}", 7, "xxxxyyy"),
+        ("(ab){5}", 0, "ab" * 5),
+        ("(ab){6}", 0, ""),
+        ("(ab)+", 20, "ab" * 5),
+        ("(?=[A-Z])()+.", 0, "Aa"),
+    ],
+)
+def test_a_pattern_gets_its_shortest_match_of_the_least_length(pattern, length, expected):
+    assert text_matching(pattern, length, length_max=10) == expected
+
+
+@dataclass
+class Tree:
+    left: "Tree | None"
+    rest: "list[Tree]"
+    size: int = 1
+
+
+@dataclass
+class Circle:
+    next: "Circle"
+
+
+@pytest.mark.parametrize(
+    ("hint", "counts"),
+    [
+        (Tree, {"left": 7, "size": 7}),
+        (in_model(Tree), {"left": 3, "size": 3}),
+        (in_model(in_model(in_model(Tree))), {"left": 1, "size": 0}),
+        (Circle, {"next": 6}),
+        (nested(13), {"one": 12}),
+    ],
+    ids=["tree", "deeper", "deepest", "circle", "chain"],
+)
+def test_it_has_optional_parts_for_three_levels_and_required_ones_for_more(hint, counts):
+    text = json.dumps(example_request({"value": hint}, {"value": None}))
+    assert {name: text.count(f'"{name}"') for name in counts} == counts
 
 
 class Address(BaseModel):

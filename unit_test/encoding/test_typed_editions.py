@@ -604,6 +604,16 @@ def test_edition_0_2_sends_a_model_as_its_own_json(place, kind):
     assert found.model_fields_set == {"card", "key", "name"}
 
 
+@pytest.mark.parametrize("size", [1, 2, 300])
+@pytest.mark.parametrize("is_map", [False, True])
+def test_edition_0_2_sends_the_models_in_a_models_container_as_their_class_reads_them(is_map, size):
+    named = create_model("Named", name=(str, Field("", validation_alias="fullName")), age=(int, 0))
+    items = [named(fullName="Ada")] * size
+    model = one(dict[int, named] if is_map else list[named])
+    found = passed(model, model(x=dict(enumerate(items)) if is_map else items), edition="0.2").x[0]
+    assert (found.name, found.model_fields_set) == ("Ada", {"name"})
+
+
 def test_edition_0_2_masks_without_an_annotation_and_by_a_subclass():
     public = create_model("Public", card=(str, ...))
     masked = Annotated[str, PlainSerializer(lambda _: "***")]

@@ -12,7 +12,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, PlainSerializer, PlainValidator, model_validator
 
 from libevrpc import RpcError
-from libevrpc.encoding.typed.rounding import are_arrays_equal
+from libevrpc.encoding.typed.rounding import are_arrays_equal, are_vectors_close
 from unit_test.support.codecs import BOTH, failing, one, passed, returned
 
 CHANGED = "it.x: the value would arrive changed"
@@ -153,6 +153,17 @@ def test_any_other_change_is_refused(hint, change, value):
             pytest.raises(RpcError, match=r"it\.x.*would arrive changed"),
         ):
             passed(cls, cls(x=value))
+
+
+@pytest.mark.parametrize(
+    ("largest", "item", "room"),
+    [(0.25, 0.0, 2.5e-7), (1e3, 0.0, 1e-6), (1e12, 0.0, 8.9e-4), (1e9, 1e9, 0.0367)],
+)
+def test_an_item_has_room_by_its_own_size_and_by_the_largest_one(largest, item, room):
+    for share, is_close in (0.95, True), (1.05, False):
+        sent, read = [largest, item], [largest, item + share * room]
+        assert are_vectors_close(sent, read) == is_close
+        assert are_arrays_equal(sent, read, allows_rounding=True) == is_close
 
 
 def test_standard_scores_of_float32_are_sent():

@@ -149,6 +149,48 @@ def test_no_value_of_a_caller_is_taken_for_a_prefix():
     assert msgpack.unpackb(cut) == {"lines": [{"sku": "a"}, {"sku": prefix}]}
 
 
+def cut_message(hint, value):
+    """Return what is left of a message without the prefixes of defaults, and its marks."""
+    message = adapter.without_defaults(written(hint, value), Schema(hint))
+    return msgpack.unpackb(message), message.count(b"**unset")
+
+
+@pytest.mark.parametrize("count", [1, 2, 15, 16])
+def test_prefixes_are_cut_within_arrays_and_maps_of_each_size(count):
+    lines = [Line(sku="a"), *[None] * (count - 1)]
+    left = [{"sku": "a"}, *lines[1:]]
+    assert cut_message(list[Line | None], lines) == (left, 0)
+    keys = [str(each) for each in range(count)]
+    by_key = cut_message(dict[str, Line | None], dict(zip(keys, lines, strict=True)))
+    assert by_key == (dict(zip(keys, left, strict=True)), 0)
+
+
+@pytest.mark.parametrize(
+    ("header", "key"), [(b"\xdd\0\0\0\1", b""), (b"\xdf\0\0\0\1", b"\xa1k")], ids=["array", "map"]
+)
+def test_prefixes_are_cut_behind_the_longest_headers(header, key):
+    hint = dict[str, Line] if key else list[Line]
+    cut = adapter.without_defaults(header + key + written(Line, Line(sku="a")), Schema(hint))
+    assert msgpack.unpackb(cut) == ({"k": {"sku": "a"}} if key else [{"sku": "a"}])
+
+
+@pytest.mark.parametrize("fields", [2, 14, 15, 40])
+@pytest.mark.parametrize("letters", [1, 29])
+def test_prefixes_are_cut_from_objects_of_each_size(fields, letters):
+    names = [f"{'f' * letters}{number:02}" for number in range(fields)]
+    model = create_model("Wide", **dict.fromkeys(names, (int, 0)))
+    for given in {}, {names[0]: 1}, dict.fromkeys(names[1:], 2):
+        assert cut_message(model, model(**given)) == (given, 0)
+
+
+@pytest.mark.parametrize(("levels", "marks"), [(5, 0), (6, 0), (7, 1)])
+def test_prefixes_are_cut_down_to_six_levels(levels, marks):
+    hint, value = Line, Line(sku="a")
+    for _ in range(levels):
+        hint, value = list[hint], [value]
+    assert cut_message(hint, value)[1] == marks
+
+
 def test_a_mark_that_repeats_a_name_takes_little_memory(memory_used):
     codec = Codec(one(str, "a" * 20_000))
     message = msgpack.Packer().pack_map_pairs([("x", {"**unset": ["?"] + ["x"] * 9000}), ("x", "")])
