@@ -217,7 +217,7 @@ def _quotas(weights: Sequence[float], slots: int) -> list[int]:
 
 
 class _Table:
-    """The owners of all slots while one round changes them; `unowned` counts slots without one."""
+    """The owners of all slots while one round changes them; `unowned` had none before it."""
 
     def __init__(self, owners: list[int], quotas: list[int]) -> None:
         self.owners = owners
@@ -248,7 +248,6 @@ class _Table:
                 taker = self._largest_lack(lacking)
             self.owners[slot] = taker
             counts[taker] += 1
-        self.unowned = 0
 
     def _ranked_with_room(self, slot: int, ring: SlotRing) -> int:
         first = ring.first(slot)

@@ -321,5 +321,5 @@ def _scales(estimates: Mapping[str, _Estimate], weights: Mapping[str, float]) ->
         calls[weights[address]] += sum(each.loads.calls for each in estimate.periods)
         work_us[weights[address]] += sum(each.loads.work_us for each in estimate.periods)
     call_us = {weight: (work_us[weight] or 1) / (calls[weight] or 1) for weight in calls}
-    low = min(call_us, default=1.0)
+    low = min(call_us)
     return {a: min(w / low, max(1.0, call_us[low] / call_us[w])) for a, w in weights.items()}

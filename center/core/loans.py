@@ -57,7 +57,7 @@ def without_repaid(loans: Loans) -> Loans:
     """Return the loans that are not due, without the slots that older loans have taken back."""
     if not any(loan.due for loan in loans.values()):
         return loans
-    size = max((loan.table_size for loan in loans.values()), default=0)
+    size = max(loan.table_size for loan in loans.values())
     repaid: set[int] = set()
     left = {}
     for address, loan in loans.items():

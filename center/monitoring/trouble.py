@@ -141,7 +141,7 @@ class _Grouping:
             is_above = not row.caller and self._cluster.is_above(row.service, troubled)
             # Anybody who reaches a port can fail a handshake, so such rows hide no other outage.
             is_anonymous = {each.finding.status for each in row.own + row.callers} == {TLS}
-            return is_anonymous, is_above, _RANKS.get(Kind(row.kind), 0), row.caller or row.service
+            return is_anonymous, is_above, _RANKS[Kind(row.kind)], row.caller or row.service
 
         return [self._written(row) for row in sorted(self._rows, key=rank)]
 
