@@ -2,6 +2,7 @@
 
 import sys
 import threading
+from dataclasses import fields
 from math import inf
 
 import pytest
@@ -13,7 +14,7 @@ from libevrpc.channel import pending as module
 from libevrpc.channel.pending import ClientCall, PendingCalls
 from libevrpc.errors import Errno
 from libevrpc.protocols.events import Reply
-from unit_test.channel.fakes import ManualLoop
+from unit_test.channel.fakes import ManualLoop, failed
 
 
 class Scene:
@@ -29,8 +30,8 @@ class Scene:
         self._ids = iter(range(1, 10**6))
         monkeypatch.setattr(module, "monotonic_s", lambda: self.now_s)
 
-    def start(self, deadline_s, **fields):
-        call = ClientCall(next(self._ids), deadline_s, lambda _: None, **fields)
+    def start(self, deadline_s, **given):
+        call = ClientCall(next(self._ids), deadline_s, lambda _: None, **given)
         assert self.pending.start(call, b"")
         return call
 
@@ -188,3 +189,96 @@ def test_a_waiter_may_be_woken_twice():
     call.wake()
     call.wake()
     assert not call.wakeup.locked()
+
+
+@pytest.mark.parametrize(
+    ("state", "errno", "stale"),
+    [
+        ({"down": module.CallFailure(104, "reset", sent=True), "going_away": True}, 104, True),
+        ({"going_away": True, "broken": True}, Errno.STOPPING, True),
+        ({"broken": True}, Errno.FAILED_SOCKET, False),
+        ({}, Errno.OVERCROWDED, False),
+    ],
+)
+def test_a_refused_request_is_unsent_and_has_the_first_reason_that_applies(state, errno, stale):
+    state = {"down": None, "going_away": False, "broken": False} | state
+    failure = module.send_failure("peer", **state, stale=True)
+    assert (failure.errno, failure.sent, failure.stale) == (errno, False, stale)
+    assert not module.send_failure("peer", **state).stale
+
+
+def test_calls_that_never_had_a_socket_or_a_place_are_unsent():
+    failures = module.dial_failure("peer", OSError(None, "no name")), module.unplaced_expiry("peer")
+    assert [(each.errno, each.sent, each.stale) for each in failures] == [
+        (Errno.FAILED_SOCKET, False, False),
+        (Errno.TIMED_OUT, False, False),
+    ]
+
+
+def test_a_new_call_has_no_flag_set_and_has_not_waited():
+    call = ClientCall(1, inf)
+    given = {each.name for each in fields(call) if each.init and getattr(call, each.name)}
+    assert given == {"correlation_id", "deadline_s", "offset", "stage"}
+    assert (call.is_blocking, call.may_send_early, call.waits_for_room) == (True, False, True)
+    assert call != ClientCall(1, inf)
+
+
+@pytest.mark.parametrize(
+    ("given", "waits"),
+    [
+        ({}, False),
+        ({"loop": ManualLoop()}, True),
+        ({"loop": ManualLoop(), "oneway": True}, False),
+        ({"stream": object()}, True),
+        ({"hedged": True}, True),
+        ({"in_broadcast": True}, True),
+    ],
+)
+@pytest.mark.parametrize("calls_wait", [False, True])
+def test_only_a_call_whose_caller_waits_may_wait_for_a_place(monkeypatch, given, waits, calls_wait):
+    scene = Scene(monkeypatch, 1, calls_wait)
+    scene.start(inf)
+    call = ClientCall(9, inf, print, **given)
+    assert scene.pending.start(call, b"") == call.unplaced == (waits and calls_wait)
+    assert scene.pending.in_flight == 1
+    if not call.unplaced:
+        assert failed(call) == (Errno.LIMIT, False)
+
+
+def test_a_free_place_goes_to_one_waiting_call_once_the_server_knows_of_it(monkeypatch):
+    scene = Scene(monkeypatch, 3, calls_wait=True)
+    calls = [scene.start(inf, hedged=True) for _ in range(7)]
+    scene.now_s = 2.5
+    with scene.pending.keeping_place(), scene.pending.keeping_place():
+        for call in calls[:3]:
+            scene.pending.take(call)
+        assert scene.pending.unplaced_calls() == calls[4:]
+    assert (scene.pending.unplaced_calls(), scene.pending.in_flight) == (calls[6:], 3)
+    assert [(each.unplaced, each.unplaced_s) for each in calls[5:]] == [(False, 2.5), (True, 0)]
+
+
+def test_all_free_places_are_given_out_at_once(monkeypatch):
+    scene = Scene(monkeypatch, 1, calls_wait=True)
+    calls = [scene.start(inf, hedged=True) for _ in range(5)]
+    scene.pending.calls_max = 4
+    scene.pending.offer_places()
+    assert scene.pending.unplaced_calls() == calls[4:]
+
+
+def test_a_waiting_call_that_cannot_be_sent_fails_as_unplaced_and_the_next_is_tried(monkeypatch):
+    scene = Scene(monkeypatch, 1, calls_wait=True)
+    first, *others = (scene.start(inf, hedged=True) for _ in range(3))
+    scene.send = lambda call, frame: False
+    scene.send_failure = lambda: module.CallFailure(Errno.OVERCROWDED, "full", sent=False)
+    scene.pending.take(first)
+    assert [(failed(each), each.unplaced) for each in others] == [
+        ((Errno.OVERCROWDED, False), True)
+    ] * 2
+
+
+def test_a_cancelled_call_may_have_been_sent_and_is_withdrawn_once(monkeypatch):
+    scene, withdrawn = Scene(monkeypatch), []
+    scene.give_up = withdrawn.append
+    call = scene.start(inf)
+    assert [scene.pending.cancel(call), scene.pending.cancel(call)] == [True, False]
+    assert (failed(call), withdrawn) == ((Errno.CANCELLED, True), [call])
