@@ -169,6 +169,7 @@ release-check:
 	.ci/run
 	LIBEVRPC_TEST_SERVICES=required $(MAKE) --jobs=1 --keep-going ALL=1 sim test-released test-dist test-all \
 	  test-plane test-threads test-full test-old test-windows
+	$(MAKE) test-all PYTHONS=3.15 ARGS='-m live $(addprefix unit_test/,native call client/test_futures.py contract/test_clients.py)'
 	@echo 'all checks for a release have passed'
 
 # mypy needs MkDocs, for the hook in tools/generate.

@@ -9,7 +9,7 @@ The router (router.py) also learns from outcomes: which errors count against a s
 (libevrpc/balancing/faults.py), which servers lack a service or method (not_served.py), and which
 process of a server is idle (processes.py). under_test.py gives a client without a target to a test.
 
-The threads have the prefix `libevrpc-`, and start only when they are needed:
+Threads have the prefix `libevrpc-`, and start only when they are needed. The main ones are:
 
     client          drives futures, idle connections and heartbeats for the whole process
     dial-ADDRESS    connects with a name, a proxy or a handshake

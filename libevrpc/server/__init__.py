@@ -15,7 +15,7 @@ The grpcio-compatible server and `SubscriptionServer` supply their own ports, ad
 `PartFactories`. They and `libevrpc.testing` reach the other parts through `parts_of`. A part calls
 a public method, such as `stop`, on the server, because a program's subclass may override it.
 
-The threads have the prefix `libevrpc-`, and most of them start only when they are needed:
+Threads have the prefix `libevrpc-`, and most start only when they are needed. The main ones are:
 
     dispatch          accepts connections, passes them to loops, and looks for stuck work
     loop-N            owns connections and their timers, and runs inline handlers

@@ -62,5 +62,5 @@ def test_the_wheel_has_every_file_of_the_packages_and_no_path_of_this_machine():
 def test_the_description_has_no_link_into_the_clone():
     with zipfile.ZipFile(built(WHEEL)) as wheel:
         text = wheel.read(f"libevrpc-{__version__}.dist-info/METADATA").decode()
-    assert "The installation guide covers" in text
+    assert "The installation guide lists" in text
     assert "](docs/" not in text

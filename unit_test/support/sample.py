@@ -2,7 +2,7 @@
 
 One run records, for each test, what it is the first in its file to reach. A later run keeps a cheap
 set of its tests that reaches all of that. It also keeps each test without a record, such as one
-that needs the data plane and was skipped, and each test with the mark `each_python`.
+that was skipped, and the tests of the interpreter and of the data plane themselves.
 
 Recording what each test reaches would cost more than the samples save. The quick tests of a file
 run first, so that a sample of the quick tests alone is complete too. Only the process of pytest is
@@ -30,6 +30,8 @@ RECORD = "LIBEVRPC_TEST_RECORD"
 SAMPLE = "LIBEVRPC_TEST_SAMPLE"
 """Environment variable with the folder of the records from which a run takes its sample."""
 PRODUCT = (f"{ROOT}/libevrpc/", f"{ROOT}/center/")
+WHOLE_FOLDERS = ("unit_test/native/", "unit_test/parallel/")
+"""Their tests are about C and about threads without the GIL, of which the records know nothing."""
 TOOL = 4
 """An id of `sys.monitoring` that Python reserves for no kind of tool."""
 OVERHEAD_S = 0.002
@@ -136,7 +138,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         known = {
             item.nodeid: records[item.nodeid]
             for item in items
-            if item.nodeid in records and not item.get_closest_marker("each_python")
+            if item.nodeid in records
+            and not item.get_closest_marker("each_python")
+            and not item.nodeid.startswith(WHOLE_FOLDERS)
         }
         left_out = known.keys() - covering(known)
         items[:] = [item for item in items if item.nodeid not in left_out]

@@ -19,6 +19,7 @@ def run(monkeypatch, capsys, rounds):
     return status, json.loads(capsys.readouterr().out)
 
 
+@pytest.mark.each_python
 def test_a_short_run_finds_no_fault(monkeypatch, capsys):
     status, counts = run(monkeypatch, capsys, 40)
     assert status == 0

@@ -28,6 +28,7 @@ SEED = "7"
 
 
 @pytest.mark.slow
+@pytest.mark.each_python
 def test_a_short_run_finds_no_fault() -> None:
     words = [str(ROOT / "tools" / "fuzz" / "wires.py"), "--seconds", "2", "--seed", SEED]
     done = subprocess.run(

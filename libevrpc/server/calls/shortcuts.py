@@ -8,11 +8,12 @@ Python and in C alike:
 - The engine's `decode`, `encode` and `respond` are skipped if the request `allows_shortcuts`. That
   flag is set a layer below, by `ServerEngine.decide_shortcuts`.
 - `CallTable.record` is skipped after a quick success, unless the call `needs_recording`.
-- `Session.on_bytes` skips the engine's parser and lock for a whole PRPC frame of an authenticated
-  peer that has no compression, attachment, checksum or stream. `Session.receive` recognises the
-  further heartbeats of a connection by their bytes, and answers them without engine and table.
 
 On its shortcut, `admit` starts inline and quick handlers itself, as `Executors.start` would.
+
+Two shortcuts need no flag. `Session.on_bytes` skips the engine's parser and lock for a whole PRPC
+frame without compression, attachment, checksum or stream, if its peer is authenticated. In Python
+only, `Session.receive` recognises a connection's further heartbeats by their bytes, and answers.
 
 A new rule in `screen` or `record` needs its condition in a function of this file. The flags are
 stored, and code that changes an input calls `update_shortcut` of the policy, table or call.
