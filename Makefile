@@ -119,11 +119,11 @@ $(VENV)/.collected: $(STAMP)
 	@$(BIN)/python -m pytest --collect-only >/dev/null || true  # the run itself reports errors
 	@touch $@
 
-test: SUITE += $(if $(COVERAGE),,-m 'not slow')
+test: SUITE += $(if $(COVERAGE),,-m 'not slow$(if $(SAMPLE), or each_python)')
 test: MINUTES = $(if $(COVERAGE),twenty-five,four)
 test-full: MINUTES = twenty-five
 # The sample with a model adds no coverage, and needs a download.
-ifeq ($(COVERAGE)$(SAMPLE),)
+ifndef COVERAGE
 test-full: export LIBEVRPC_TEST_MODEL := 1
 test-full: $(VENV)/.for-embeddings
 endif

@@ -106,7 +106,7 @@ class Recorder:
         self._points, began_s = [], time.perf_counter()
         result = yield
         if is_watched and item.nodeid not in self._skipped:
-            self._records[item.nodeid] = time.perf_counter() - began_s, self._points
+            self._records[item.nodeid] = time.perf_counter() - began_s, [*{*self._points}]
         return result
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -126,21 +126,25 @@ def pytest_configure(config: pytest.Config) -> None:
             del os.environ[RECORD]
 
 
-@pytest.hookimpl(trylast=True)  # after the selection by marks and names
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def records_in(folder: str) -> dict[str, Record]:
+    """Return the records of all processes of a run."""
+    found: dict[str, Record] = {}
+    for path in sorted(Path(folder).glob("*.json")):
+        found |= json.loads(path.read_text())
+    return found
+
+
+@pytest.hookimpl(wrapper=True)  # around the selection by marks and names
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
+    records = records_in(os.environ[SAMPLE]) if SAMPLE in os.environ else {}
+    for item in items if records else ():
+        if item.nodeid not in records or item.nodeid.startswith(WHOLE_FOLDERS):
+            item.add_marker("each_python")
+    yield
     if IS_RECORDING:
         files = {path: index for index, path in enumerate(dict.fromkeys(i.path for i in items))}
         items.sort(key=lambda item: (files[item.path], bool(item.get_closest_marker("slow"))))
-    elif folder := os.environ.get(SAMPLE):
-        records: dict[str, Record] = {}
-        for path in sorted(Path(folder).glob("*.json")):
-            records |= json.loads(path.read_text())
-        known = {
-            item.nodeid: records[item.nodeid]
-            for item in items
-            if item.nodeid in records
-            and not item.get_closest_marker("each_python")
-            and not item.nodeid.startswith(WHOLE_FOLDERS)
-        }
-        left_out = known.keys() - covering(known)
+    elif records:
+        names = [item.nodeid for item in items if not item.get_closest_marker("each_python")]
+        left_out = {*names} - covering({name: records[name] for name in names})
         items[:] = [item for item in items if item.nodeid not in left_out]
