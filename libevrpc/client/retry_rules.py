@@ -125,10 +125,10 @@ class Terms:
     servers: Servers
     deadline_s: float
     random: float  # from 0 to 1, for the jitter of a pause
-    idempotent: bool = False
-    fails_fast: bool = False
-    waits_for_ready: bool = False
-    status_policy: StatusPolicy | None = None
+    idempotent: bool
+    fails_fast: bool
+    waits_for_ready: bool
+    status_policy: StatusPolicy | None
     has_credit: bool = True  # False once the budget has refused a credit for this failure
     throttled: bool = False  # True once the throttle has refused a retry for this failure
     keeps_server: bool = False  # the call has an `OwnedKey`

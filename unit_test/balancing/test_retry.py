@@ -25,7 +25,9 @@ def step(
     error: RpcError, sent: bool = True, retries: int = 0, now_s: float = 100.0, **given: bool
 ) -> Retry | None:
     """Return the retry that follows from an error, if any. The deadline is at 105 s."""
-    terms = Terms(SimpleNamespace(closed=False, retries_max=3), 105.0, 0.5, **given)
+    flags = dict.fromkeys(("idempotent", "fails_fast", "waits_for_ready"), False) | given
+    servers = SimpleNamespace(closed=False, retries_max=3)
+    terms = Terms(servers, 105.0, 0.5, status_policy=None, **flags)
     failure = Failure(error, Endpoint("a", 1), sent)
     decision = decide(failure, History(counted=retries), terms, now_s)
     return None if decision.action is Action.FAIL else Retry(decision.delay_s)

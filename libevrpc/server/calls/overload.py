@@ -544,6 +544,7 @@ class DeadlineLimiter(Limiter):
     def __init__(self) -> None:
         super().__init__(0)
         self._ended_s = -inf  # when the latest call ended
+        self._refused_s: float  # set when a limit begins
         self._reset()
 
     def _reset(self) -> None:
@@ -551,7 +552,6 @@ class DeadlineLimiter(Limiter):
         self.is_watching = False
         self._timeout_s = inf  # of the calls for which the limit was found
         self._lowered_s = -inf
-        self._refused_s = -inf
         self._was_slow = False  # the last window exceeded `LATE`, but had no miss
         self._window: _Window | None = None
         self._past: deque[_PastWindow] = deque()
