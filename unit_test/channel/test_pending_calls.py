@@ -257,6 +257,17 @@ def test_a_free_place_goes_to_one_waiting_call_once_the_server_knows_of_it(monke
     assert [(each.unplaced, each.unplaced_s) for each in calls[5:]] == [(False, 2.5), (True, 0)]
 
 
+@pytest.mark.parametrize("ended", [1, 2, 3])
+def test_each_kept_place_holds_back_exactly_one_waiting_call(monkeypatch, ended):
+    scene = Scene(monkeypatch, 4, calls_wait=True)
+    calls = [scene.start(inf, hedged=True) for _ in range(8)]
+    with scene.pending.keeping_place():
+        for call in calls[:ended]:
+            scene.pending.take(call)
+        assert scene.pending.in_flight == 3
+    assert scene.pending.unplaced_calls() == calls[4 + ended :]
+
+
 def test_all_free_places_are_given_out_at_once(monkeypatch):
     scene = Scene(monkeypatch, 1, calls_wait=True)
     calls = [scene.start(inf, hedged=True) for _ in range(5)]

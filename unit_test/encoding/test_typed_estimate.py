@@ -308,6 +308,25 @@ def test_a_message_with_few_containers_needs_no_estimate(is_json, monkeypatch):
     assert loads
 
 
+@pytest.mark.parametrize(("room", "tried"), [(1, []), (0, []), (-1, [7])])
+def test_validators_run_on_trial_only_if_the_possible_errors_exceed_the_limit(room, tried):
+    runs = []
+
+    class Watched(BaseModel):
+        x: int
+
+        @field_validator("x")
+        @classmethod
+        def watch(cls, value):
+            runs.append(value)
+            return value
+
+    message = [{"x": 7}] * 500
+    bytes_max = estimate(list[Watched], message).total + room
+    assert limit_of(list[Watched], bytes_max, True).estimate(message).total <= bytes_max
+    assert runs == tried * 500
+
+
 def test_a_part_counts_as_its_size_in_values_and_its_errors_only_above_the_limit():
     found = estimate(list[int], [None] * 3)
     counts = [limit_of(list[int], found.total - less, True).count([None] * 3) for less in (0, 1)]

@@ -23,6 +23,7 @@ from libevrpc import RpcError
 from libevrpc.encoding.hints import union_of
 from libevrpc.encoding.protobufs import JSON_FOR_HTTP
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec
+from libevrpc.encoding.typed.models.mark import note_as_marks, with_note
 from libevrpc.encoding.typed.models.schemas import RELEASE
 from libevrpc.encoding.typed.places import place_of
 from libevrpc.encoding.typed.similar import may_hold_similar
@@ -397,6 +398,18 @@ def test_a_proxy_that_lacks_the_class_fails(kind):
     older = create_model("Reading", value=(Celsius | Kelvin, ...))
     with failing("it.value: the server has sent the class Fahrenheit, which this union lacks"):
         Codec(older, "it", 2002).decode(encoded(Reading, Reading(value=HOT), kind), kind)
+
+
+def test_the_offsets_of_a_note_must_be_those_of_keys_in_their_order():
+    value = b'[{"a":1},{"b":2}]'
+    marked = note_as_marks(with_note(value, b'[2,"A"],[10,"B"]'))
+    assert json.loads(marked, object_pairs_hook=list) == [
+        [("a", [("**unset", ["**members", "A"])]), ("a", 1)],
+        [("b", [("**unset", ["**members", "B"])]), ("b", 2)],
+    ]
+    for note in b'[10,"B"],[2,"A"]', b'[1,"A"]', b'[99,"A"]':
+        with pytest.raises(ValueError, match="note behind its value is damaged"):
+            note_as_marks(with_note(value, note))
 
 
 def test_a_damaged_note_or_mark_fails_only_the_call():

@@ -17,7 +17,7 @@ from openapi_spec_validator import validate
 
 import libevrpc
 from libevrpc import StatusCode, testing
-from libevrpc.encoding.typed.client_generators import schemas_within
+from libevrpc.encoding.typed.client_generators import keep_fields_optional, schemas_within
 from libevrpc.encoding.typed.codec import JSON, Codec, encode
 from unit_test.support.pages import get
 from unit_test.support.typed import TYPES, Line, Part, echo_service
@@ -200,6 +200,17 @@ def test_a_field_that_callers_may_omit_has_no_default():
     assert parcel["required"] == ["wrapping"]
     assert parcel["properties"]["count"]["description"] == "How many.\n\nDefault: `3`"
     assert parcel["properties"]["default"]["description"] == 'Default: `"ä"`'
+
+
+def test_a_choice_in_a_request_keeps_its_default_only_if_it_has_one_value():
+    fields = {
+        "fixed": {"const": "a", "default": "a"},
+        "single": {"enum": ["a"], "default": "a"},
+        "choice": {"enum": ["a", "b"], "default": "a"},
+    }
+    keep_fields_optional([{"properties": fields}], {})
+    assert [name for name, each in fields.items() if "default" in each] == ["fixed", "single"]
+    assert fields["choice"] == {"enum": ["a", "b"], "description": 'Default: `"a"`'}
 
 
 class Shift(NamedTuple):
