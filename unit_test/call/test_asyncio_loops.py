@@ -160,7 +160,6 @@ def test_a_blocked_loop_delays_no_other(site, desk, run):
 
 @pytest.mark.slow
 @BOTH
-@pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_a_forked_child_has_loops_and_connections_of_its_own(site, desk):
     async def main():
         held = asyncio.ensure_future(client.call("Desk.hold"))
@@ -175,7 +174,6 @@ def test_a_forked_child_has_loops_and_connections_of_its_own(site, desk):
     assert site.served.server.statistics().accepted == 2
 
 
-@pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_a_forked_child_drops_the_parents_coroutine_without_its_locks(site, desk, monkeypatch):
     """A thread of the parent may have held them; the same goes for the interpreter's exit."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import select
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
@@ -166,6 +167,7 @@ def test_long_messages_pass_the_windows_of_http2(
         with closing(gateway.watch(spelled("/long/"), spelled("/long0"), 1)) as stream:
 
             def has_all() -> bool:
+                select.select([stream], [], [], 0.05)  # Each window takes a round trip.
                 while taken := stream.take():
                     messages.extend(taken)
                 return sum(len(each.changes) for each in messages) == len(puts)
