@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import select
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
@@ -162,12 +161,13 @@ def test_long_messages_pass_the_windows_of_http2(
         view.open()
         for put in puts:
             gateway.ask("/v3/kv/txn", {"success": [{"request_put": put}]})
-        assert len(gateway.ask("/v3/kv/range", range_of(b"/long/")).kvs) == len(puts)
+        stored = gateway.ask("/v3/kv/range", range_of(b"/long/")).kvs
+        assert len(stored) == len(puts)
+        first = min(each.mod_revision for each in stored)  # Another test compacts earlier ones.
         messages = []
-        with closing(gateway.watch(spelled("/long/"), spelled("/long0"), 1)) as stream:
+        with closing(gateway.watch(spelled("/long/"), spelled("/long0"), first)) as stream:
 
             def has_all() -> bool:
-                select.select([stream], [], [], 0.05)  # Each window takes a round trip.
                 while taken := stream.take():
                     messages.extend(taken)
                 return sum(len(each.changes) for each in messages) == len(puts)
