@@ -22,6 +22,7 @@ import libevrpc
 from center.embed import CenterNode
 from center.store import Store
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer, StatusCode, aio, native
+from libevrpc.net import background_loop
 from libevrpc.registry import state_file
 from libevrpc.system import system
 from libevrpc.system.polling import SelectorSet
@@ -111,7 +112,10 @@ def test_a_loop_that_is_full_fails_new_connections_and_keeps_the_others(monkeypa
     with stock_server() as server:
         release = threading.Event()
         server.add_object(SimpleNamespace(hold=lambda: release.wait(WAIT_S)), "Other")
-        # The clients' loop has room for its pipe and for one socket.
+        # The clients get a new loop, also if a wider fixture keeps one running.
+        monkeypatch.setattr(background_loop, "_loop", None)
+        monkeypatch.setattr(background_loop, "_users", 0)
+        # That loop has room for its pipe and for one socket.
         monkeypatch.setattr(system, "new_poll_set", lambda: SelectorSet(SelectSelector(), 2))
         address = server.address.replace("127.0.0.1", host)
         with RpcClient(address) as first, RpcClient(address) as second:
