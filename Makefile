@@ -32,8 +32,8 @@ RUFF_PATHS = $(wildcard libevrpc center samples tools unit_test)
 LINUX_ONLY = /(child|fork_safety|fork_server|forks|parent_restart|serving_processes|spawner|start_method)\.py$$
 
 # The first usable interpreter, unless PYTHON names one; looked for once, when first needed.
-PYTHON ?= $(eval PYTHON := $$(shell for name in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do \
-	"$$$$name" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && \
+PYTHON ?= $(eval PYTHON := $$(shell for name in python3 python3.15 python3.14; do \
+	"$$$$name" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null && \
 	echo "$$$$name" && break; done))$(PYTHON)
 
 # $(call need,FILE): fail with a one-line message if a target's program is missing.
@@ -46,7 +46,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-full test-plane test-threads test-faults test-dist test-all test-old test-pydantic test-released test-windows check fmt \
+.PHONY: help demo test test-full test-plane test-threads test-faults test-dist test-all test-pydantic test-released test-windows check fmt \
 	release-check docs dist ladder workloads network inference bench sim mutants services install clean python
 
 help:
@@ -58,7 +58,6 @@ help:
 	@echo 'make test-faults  test centers that are cut off, frozen and flooded (as root)'
 	@echo 'make test-dist    install the wheel, the sdist and the last commit, and run the tutorial with each'
 	@echo 'make test-all     run the quick tests on each other supported Python (or PYTHONS=...)'
-	@echo 'make test-old     run most tests with the oldest allowed releases of the dependencies'
 	@echo 'make test-pydantic  run everyday typed calls with the oldest supported Pydantic'
 	@echo 'make test-released  run the contract suite and the samples of the last release (or RELEASE=commit) on this source;'
 	@echo '                    ALL=1 adds the examples of its manual, and its tests that use only public names'
@@ -81,10 +80,10 @@ help:
 
 python:
 	@test -n '$(PYTHON)' || { \
-	  echo 'libevrpc needs Python 3.11 or newer: install it, or run make PYTHON=/path/to/python' >&2; exit 1; }
+	  echo 'libevrpc needs Python 3.14 or newer: install it, or run make PYTHON=/path/to/python' >&2; exit 1; }
 	@command -v '$(PYTHON)' >/dev/null || { echo 'no such program: PYTHON=$(PYTHON)' >&2; exit 1; }
-	@'$(PYTHON)' -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo 'libevrpc needs Python 3.11 or newer; $(PYTHON) is older' >&2; exit 1; }
+	@'$(PYTHON)' -c 'import sys; sys.exit(sys.version_info < (3, 14))' || { \
+	  echo 'libevrpc needs Python 3.14 or newer; $(PYTHON) is older' >&2; exit 1; }
 	@'$(PYTHON)' -c 'import venv, ensurepip' 2>/dev/null || { \
 	  echo '$(PYTHON) lacks the venv module: on Debian, apt-get install python3-venv' >&2; exit 1; }
 
@@ -147,13 +146,8 @@ test-dist: $(STAMP) dist
 	@$(BIN)/python -m pytest -n 2 --dist loadgroup unit_test/packages $(ARGS)
 
 test-all: $(STAMP)
-	@tools/checks/test_all.sh "$(OTHER_PYTHONS)" $(or $(ARGS),$(SUITE))
-
-test-old: $(STAMP)
-	@python=$$(RELEASES=oldest tools/checks/venv_for.sh '$(or $(PYTHONS),python3.11)') && \
-	  "$$python" -m pytest -q -n "$$(nproc)" --dist loadgroup --no-loadscope-reorder -m 'not sim' \
-	  $(or $(ARGS),$(addprefix unit_test/,balancing call center channel cli client cluster config contract \
-	    encoding lars native observe protocols registry server net/test_tls.py net/test_tls_identities.py))
+	@set -e; for python in $(OTHER_PYTHONS); do python=$$(tools/checks/venv_for.sh $$python); \
+	  $(MAKE) --no-print-directory test VENV=$$(basename "$${python%/bin/python}"); done
 
 test-pydantic: $(STAMP)
 	@tools/checks/test_pydantic.sh $(ARGS)
@@ -167,9 +161,9 @@ test-windows: $(STAMP)
 # The suites take turns, since they have time limits.
 release-check:
 	.ci/run
-	LIBEVRPC_TEST_SERVICES=required $(MAKE) --jobs=1 --keep-going ALL=1 sim test-released test-dist test-all \
-	  test-plane test-threads test-full test-old test-windows
-	$(MAKE) test-all PYTHONS=3.15 ARGS='-m live $(addprefix unit_test/,native call client/test_futures.py contract/test_clients.py)'
+	LIBEVRPC_TEST_SERVICES=required $(MAKE) --jobs=1 --keep-going ALL=1 sim test-released test-dist \
+	  test-plane test-threads test-full test-windows
+	LIBEVRPC_TEST_SERVICES=required $(MAKE) test-all ARGS='$(SUITE)'
 	@echo 'all checks for a release have passed'
 
 # mypy needs MkDocs, for the hook in tools/generate.

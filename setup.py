@@ -18,7 +18,6 @@ FOLDER = Path("libevrpc/native")
 # The other files rely on the GIL; see native.h.
 WITHOUT_GIL = "frames.c", "hpack.c", "http2.c", "module.c"
 IS_FREE_THREADED = "t" in getattr(sys, "abiflags", "")
-# Not for the stable ABI, which lacks vectorcall before Python 3.12.
 PLANE = Extension(
     "libevrpc.native._native",
     [

@@ -16,6 +16,7 @@ import contextlib
 import logging
 import math
 import os
+import queue
 import random
 import threading
 import weakref
@@ -80,7 +81,6 @@ from libevrpc.config.rule_file import RuleFile
 from libevrpc.errors import ConfigError, Errno, EvrpcError, ProtocolError
 from libevrpc.gen import center_pb2
 from libevrpc.net.addresses import format_address
-from libevrpc.net.inbox import Inbox
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
@@ -430,7 +430,7 @@ class Runner:
             ClusterView,  # pages take memory only where they are read
         )
 
-        answers: Inbox[NodeStatus] = Inbox()
+        answers: queue.SimpleQueue[NodeStatus] = queue.SimpleQueue()
         self.request_status(lambda status, _: answers.put(status))
         status = answers.get(timeout=JOIN_S)
         streams = None if self._xds is None else self._xds.streams

@@ -24,7 +24,7 @@ from collections.abc import (
 )
 from functools import partial
 from types import MethodType
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, Unpack, cast, overload
 
 from google.protobuf.descriptor import ServiceDescriptor
 
@@ -34,20 +34,10 @@ from libevrpc.client.broadcast import Mode, broadcast, refuse_key
 from libevrpc.client.client import ClientBase
 from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import LoopDriver, send_oneway
-from libevrpc.client.future import Completion, Request, Response, cancel_error
+from libevrpc.client.future import Completion, cancel_error
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import new_call, run_async
-from libevrpc.client.proxy import (
-    Keyed,
-    Parameters,
-    Proxy,
-    ProxyArguments,
-    ProxyOwner,
-    ProxyStyle,
-    Reraise,
-    Result,
-    Service,
-)
+from libevrpc.client.proxy import Keyed, Proxy, ProxyArguments, ProxyOwner, ProxyStyle, Reraise
 from libevrpc.client.streaming import Exchange, StreamHandle, new_stream, offer_stream
 from libevrpc.client.stubs import CallArguments, MethodBase, StreamArguments
 from libevrpc.errors import RpcError, UsageError
@@ -162,7 +152,7 @@ async def send_all(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[A
         raise
 
 
-class StreamCall(StreamHandle, Generic[Request, Response]):
+class StreamCall[Request = Any, Response = Any](StreamHandle):
     """Works like `libevrpc.StreamCall`, with `async for` and `async with`."""
 
     def __init__(
@@ -216,7 +206,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
         await asyncio.wait([self._task])
 
 
-class StubMethod(MethodBase[Request, Response]):
+class StubMethod[Request = Any, Response = Any](MethodBase[Request, Response]):
     """Calls a unary protobuf method, with the arguments of `libevrpc.StubMethod`."""
 
     async def __call__(
@@ -253,7 +243,7 @@ class StubMethod(MethodBase[Request, Response]):
         return found
 
 
-class ServerStreamingMethod(MethodBase[Request, Response]):
+class ServerStreamingMethod[Request = Any, Response = Any](MethodBase[Request, Response]):
     """Calls a protobuf method that takes one request and returns a stream of responses."""
 
     def __call__(
@@ -263,7 +253,7 @@ class ServerStreamingMethod(MethodBase[Request, Response]):
         return StreamCall(Exchange(self._options_(**options), request))
 
 
-class ClientStreamingMethod(MethodBase[Request, Response]):
+class ClientStreamingMethod[Request = Any, Response = Any](MethodBase[Request, Response]):
     """Calls a protobuf method that takes a stream of requests and returns one response."""
 
     async def __call__(
@@ -277,7 +267,7 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
         return response
 
 
-class BidiStreamingMethod(MethodBase[Request, Response]):
+class BidiStreamingMethod[Request = Any, Response = Any](MethodBase[Request, Response]):
     """Calls a protobuf method that streams both its requests and its responses."""
 
     def __call__(
@@ -381,11 +371,11 @@ class _Responses(StreamCall[Any, Any]):
 
 
 @overload
-def as_async(  # type: ignore[overload-overlap]
+def as_async[**Parameters, Result](  # type: ignore[overload-overlap]
     method: Callable[Parameters, Iterator[Result]],
 ) -> Callable[Parameters, AsyncIterator[Result]]: ...
 @overload
-def as_async(
+def as_async[**Parameters, Result](
     method: Callable[Parameters, Result],
 ) -> Callable[Parameters, Coroutine[Any, Any, Result]]: ...
 def as_async(method: Any) -> Any:
@@ -415,7 +405,9 @@ class RpcClient(ClientBase):
         """Return a stub whose methods call a protobuf service."""
         return Stub(self, service)
 
-    def proxy(self, service: Callable[..., Service], **options: Unpack[ProxyArguments]) -> Service:
+    def proxy[Service](
+        self, service: Callable[..., Service], **options: Unpack[ProxyArguments]
+    ) -> Service:
         """Return a proxy of a typed service; see `libevrpc.RpcClient.proxy`.
 
         Await its methods, or iterate over streaming ones with `async for`. It refuses
@@ -424,7 +416,7 @@ class RpcClient(ClientBase):
         return cast(Service, _Proxy(self, service, options))
 
     @overload
-    async def call(
+    async def call[Response](
         self, method: str, /, *arguments: Any, result: type[Response], **keywords: Any
     ) -> Response: ...
     @overload

@@ -6,14 +6,12 @@ keeps it apart from the private names of a program's subclass, as in `enum` and 
 
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 __all__: list[str] = []
 
-_Class = TypeVar("_Class", bound=type)
 
-
-def also_named(*names: str) -> Callable[[_Class], _Class]:
+def also_named[Class: type](*names: str) -> Callable[[Class], Class]:
     """Offer each member `_name_` of a class as `name` too, unseen by editors and type checkers.
 
     The library uses only `_name_`, so an alias costs its calls nothing. A subclass may define a

@@ -8,7 +8,7 @@ from libevrpc.system import system
 
 __all__ = ["IMPORTED_S", "boottime_s", "monotonic_s", "unix_s"]
 
-monotonic_s = system.monotonic_clock()
+monotonic_s = time.monotonic
 """Returns seconds that never go back and stand still while the machine sleeps. Any thread.
 
 For deadlines and latencies inside one process; the zero point has no meaning.

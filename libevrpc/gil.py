@@ -21,7 +21,7 @@ NO_GRPCIO = ", on a Python with the GIL" if IS_FREE_THREADED else ""
 
 def is_enabled() -> bool:
     """Return True if only one thread at a time runs Python."""
-    return not IS_FREE_THREADED or bool(getattr(sys, "_is_gil_enabled", lambda: True)())
+    return not IS_FREE_THREADED or sys._is_gil_enabled()  # noqa: SLF001
 
 
 def was_turned_on() -> bool:
@@ -31,4 +31,4 @@ def was_turned_on() -> bool:
 
 def usable_cores() -> int:
     """Return how many cores the threads of this process can keep busy with Python code."""
-    return 1 if is_enabled() else getattr(os, "process_cpu_count", os.cpu_count)() or 1
+    return 1 if is_enabled() else os.process_cpu_count() or 1

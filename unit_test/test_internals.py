@@ -12,7 +12,6 @@ import threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from itertools import compress, starmap
 from pathlib import Path
-from typing import Protocol
 from unittest import mock
 
 import grpc
@@ -143,16 +142,6 @@ def test_hooks_of_an_instrumentor():
     assert {"_instrument", "_uninstrument"} <= vars(module.BaseInstrumentor).keys()
 
 
-def test_protocol_mark():
-    class Declared(Protocol):
-        pass
-
-    class Implemented(Declared):
-        pass
-
-    assert [each._is_protocol for each in (Declared, Implemented)] == [True, False]  # noqa: SLF001
-
-
 def test_tls_object():
     """The two methods that C calls only pass their arguments on."""
     tls = ssl.create_default_context().wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), False, "host")
@@ -161,7 +150,6 @@ def test_tls_object():
     assert inner.mock_calls == [mock.call.write(b"x"), mock.call.read(5)]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier threads inherit no context")
 def test_thread_context():
     variable, context, seen = contextvars.ContextVar("test"), contextvars.Context(), []
     context.run(variable.set, "set")
@@ -173,7 +161,6 @@ def test_thread_context():
     assert seen == ["set"]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 13), reason="earlier versions always have the GIL")
 def test_gil_query():
     assert sys._is_gil_enabled() == gil.is_enabled()  # noqa: SLF001
     assert ("t" in sys.abiflags) == gil.IS_FREE_THREADED

@@ -114,9 +114,7 @@ def test_with_coverage_paused():
 
 
 def is_traced():
-    if sys.version_info >= (3, 14):
-        return coverage.Coverage.current() is not None
-    return sys.gettrace() is not None
+    return coverage.Coverage.current() is not None
 
 
 def test_memory(memory_used):

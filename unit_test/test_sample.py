@@ -44,7 +44,6 @@ def test_interpreter(): pass
 
 @pytest.mark.live
 @pytest.mark.slow
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="records need Python 3.14")
 def test_a_recorded_run_chooses_the_sample_of_the_next(tmp_path):
     (tmp_path / "test_it.py").write_text(TESTS)
 

@@ -88,7 +88,6 @@ FOREIGN = {
     "opentelemetry": "extra otel",
     "uvloop": "used where installed",
     "pytest": "it loads the plugin",
-    "typing_extensions": "type checkers have it",
     "kazoo": "extra zk",
     "sqlalchemy": "extra sql",
     "google_crc32c": "extra crc",
@@ -197,18 +196,6 @@ def test_no_banned_call() -> None:
     )
 
 
-def test_no_simple_queue_is_read_with_a_time_out() -> None:
-    require_none(
-        [
-            f"{named(path)}:{line}: SimpleQueue.get can miss its time-out: instead, net.inbox.Inbox"
-            for path in sources(*SHIPPED, "samples", "tools")
-            if ".get(timeout" in path.read_text()
-            for line, call in calls_of(path)
-            if call == "queue.SimpleQueue"
-        ]
-    )
-
-
 def test_no_banned_module() -> None:
     require_none(
         [
@@ -264,7 +251,7 @@ def find_module(name: str) -> Module | None:
     if not path.exists():
         try:
             path = Path(importlib.util.find_spec(name).origin)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             return None
     return Module(name, tuple(ast.walk(tree_of(path)))) if path.suffix == ".py" else None
 
@@ -379,7 +366,7 @@ def test_logged_tracebacks_are_escaped() -> None:
 
 
 def test_foreign_libraries_are_declared() -> None:
-    allowed = {*sys.stdlib_module_names, "annotationlib", *SHIPPED, *FOREIGN}  # new in Python 3.14
+    allowed = {*sys.stdlib_module_names, *SHIPPED, *FOREIGN}
     require_none(
         [
             f"{named(path)}:{line}: {module} is no requirement of setup.cfg"

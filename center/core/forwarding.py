@@ -6,7 +6,6 @@ import math
 import struct
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import TypeVar
 
 from center.core.members import SERVERS_MAX, digest_of, is_other_session
 from center.core.messages import Alive, Departure, Forward, Report, Unregistered
@@ -30,9 +29,6 @@ FORWARD_S = 0.1
 """How long a report may wait that changes nothing but the load."""
 PAUSE_S = 0.002
 """Shortest time between two messages. With one per server of a burst, the bus would drop some."""
-
-Key = TypeVar("Key")
-Item = TypeVar("Item")
 
 
 class ReportBuffer:
@@ -134,7 +130,9 @@ def _lines_of(addresses: bytes) -> list[str]:
     return addresses.decode(errors="replace").split("\n", SERVERS_MAX)
 
 
-def _take_oldest(waiting: dict[Key, Item], bytes_of: Callable[[Item], int]) -> tuple[Item, ...]:
+def _take_oldest[Key, Item](
+    waiting: dict[Key, Item], bytes_of: Callable[[Item], int]
+) -> tuple[Item, ...]:
     """Remove as many of the oldest items as fit into one message, at least one."""
     taken: list[Item] = []
     room = FORWARD_BYTES_MAX

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Generic, TypeVar
 
 __all__ = ["LayeredMap"]
 
@@ -11,10 +10,8 @@ RECENT_MAX = 128
 """Changes that are kept apart before all entries are copied: about the root of 10,000 servers,
 which makes the two kinds of copies equally expensive."""
 
-Value = TypeVar("Value")
 
-
-class LayeredMap(Generic[Value]):
+class LayeredMap[Value]:
     """Holds values by name, as recent changes over a base that versions share. Any thread.
 
     Unlike that of a hash trie, its order does not depend on the process, so simulations repeat.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from libevrpc.cluster.findings import (
     ADDRESSES_MAX,
@@ -15,9 +15,6 @@ from libevrpc.cluster.findings import (
 )
 from libevrpc.gen.center_pb2 import Digest, Finding
 from libevrpc.observe.failure_counts import Cause
-
-Item = TypeVar("Item")
-Key = TypeVar("Key")
 
 SHORTLY_S = 120.0
 """A change is mentioned if it came at most this long before the first affected call."""
@@ -59,7 +56,9 @@ class Change(NamedTuple):
     what: str
 
 
-def grouped(items: Iterable[Item], key_of: Callable[[Item], Key]) -> dict[Key, list[Item]]:
+def grouped[Item, Key](
+    items: Iterable[Item], key_of: Callable[[Item], Key]
+) -> dict[Key, list[Item]]:
     """Return the items by their keys, in their order."""
     groups: dict[Key, list[Item]] = {}
     for each in items:

@@ -33,7 +33,7 @@ def moved_share(was: Table, now: Table) -> float:
         slots = set(_differences(old, new)).union(*(slots_of(was.owners, e) for e in reseated))
         old, new = [old[each] for each in slots], [new[each] for each in slots]
     owners = map(was.members.__getitem__, old), map(now.members.__getitem__, new)
-    moved: int = sum(map(ne, *owners))
+    moved: int = sum(map(ne, *owners, strict=False))
     return moved / size
 
 

@@ -5,16 +5,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
 
 ITEMS_AT_ONCE = 256
 """They take about a millisecond."""
 PAUSE_S = 0.002
 
-Item = TypeVar("Item")
 
-
-def paced(items: Iterable[Item]) -> Iterator[Item]:
+def paced[Item](items: Iterable[Item]) -> Iterator[Item]:
     """Yield the items, with pauses in which other threads have the GIL.
 
     Beside a thread that never pauses, the others wait for a whole switch interval after each

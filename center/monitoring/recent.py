@@ -6,7 +6,6 @@ import math
 import threading
 from collections import OrderedDict
 from itertools import takewhile
-from typing import Generic, TypeVar
 
 from center.core.members import SERVERS_MAX
 
@@ -14,10 +13,8 @@ RECENT_S = 60.0
 """How long a center remembers that a server has deregistered, so that the other centers can tell
 an orderly stop from a crash."""
 
-Key = TypeVar("Key")
 
-
-class Recent(Generic[Key]):
+class Recent[Key]:
     """When something last happened to each key, for the latest SERVERS_MAX keys. Thread-safe."""
 
     def __init__(self) -> None:

@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from math import inf
 from statistics import median
-from typing import TypeVar
 
 from center.monitoring.client_digests import Claim
 from center.monitoring.departures import DEPARTED_S, Departure
@@ -22,8 +21,6 @@ from center.monitoring.service_map import Digested, Traffic, arrows_of
 from libevrpc.cluster.findings import SLOWER_FACTOR, USUAL_CALLS_MIN, Kind, duration
 from libevrpc.cluster.usage import RECENT_S
 from libevrpc.gen.center_pb2 import Digest, Finding, MethodSpeed
-
-Value = TypeVar("Value")
 
 _STARTED, _LOST, _STOPPED = "started", "was lost", "stopped"
 _EFFECTS = {_STARTED: 1, _LOST: -1, _STOPPED: -1, "was drained": -1, "became not ready": -1}
@@ -219,7 +216,7 @@ class Witnesses:
                 yield service, Kind.LOST, shown
 
 
-def _grouped(pairs: Iterable[tuple[str, Value]]) -> defaultdict[str, set[Value]]:
+def _grouped[Value](pairs: Iterable[tuple[str, Value]]) -> defaultdict[str, set[Value]]:
     groups = defaultdict(set)
     for key, value in pairs:
         groups[key].add(value)

@@ -8,14 +8,12 @@ import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import chain, islice
-from typing import TypeVar
 
 from center.core.record import NO_STAMP, Stamp
 from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import Deferred
 from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2
-from libevrpc.net.inbox import Inbox
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import counted
 from libevrpc.observe.throttle import Throttle
@@ -86,7 +84,6 @@ class LongPoll:
 
 
 _Polls = dict[LongPoll, None]
-_Key = TypeVar("_Key")
 
 
 class WaitingClients:
@@ -309,7 +306,7 @@ def _step_of(poll: LongPoll) -> int:
     return math.ceil(poll.until_s / STEP_S)
 
 
-def _remove_from(groups: dict[_Key, _Polls], key: _Key, poll: LongPoll) -> None:
+def _remove_from[Key](groups: dict[Key, _Polls], key: Key, poll: LongPoll) -> None:
     del groups[key][poll]
     if not groups[key]:
         del groups[key]
@@ -330,7 +327,7 @@ class LongPolls:
         self._clients_max = clients_max
         self._full = Throttle(FULL_LOG_S)
         self._due_s = math.inf  # of the thread; infinity also while it finds that out
-        self._jobs: Inbox[Callable[[], object] | None] = Inbox()
+        self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="center-polls", daemon=True)
 
     def start(self) -> None:

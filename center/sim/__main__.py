@@ -111,7 +111,7 @@ def outcomes(seeds: range, jobs: int, *, keyed: bool = False) -> Iterator[Outcom
     if jobs == 1:
         yield from map(play_each, seeds)
         return
-    # From Python 3.14 on, the workers are not forks of this process, and lack this module.
+    # The workers are not forks of this process, and lack this module.
     with ProcessPoolExecutor(jobs) as pool:
         yield from pool.map(play_each, seeds, chunksize=CHUNK)
 

@@ -178,7 +178,7 @@ class Cluster:
         planned = replace(self._state.whole(), version=last.version + 1)
         if request.weigh:
             before, after = (memoryview(e.tables[0].owners).cast("H") for e in (last, planned))
-            self.moved_keys += sum(map(operator.ne, before, after)) / len(after)
+            self.moved_keys += sum(map(operator.ne, before, after, strict=False)) / len(after)
         self.maps.append((request.now_s, planned))
         self._endpoints = planned.endpoints_of(SERVICE)
         return True

@@ -3,7 +3,7 @@
 #   docker build -f config/deploy/Dockerfile -t libevrpc .
 
 # This image has the compiler for the data plane.
-FROM python:3.13 AS build
+FROM python:3.15 AS build
 
 COPY setup.cfg setup.py pyproject.toml README.md LICENSE /src/
 COPY libevrpc /src/libevrpc
@@ -11,7 +11,7 @@ COPY center /src/center
 # Add the extras that your servers need, such as zk for ZooKeeper.
 RUN pip wheel --wheel-dir /wheels '/src[crc,http,metrics]'
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 COPY --from=build /wheels /wheels
 RUN pip install --no-cache-dir /wheels/*.whl \

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from math import inf
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 FAILED = -1.0
 """Stands for the latency of a failed call."""
@@ -70,10 +70,7 @@ class _HasResults(Protocol):
     _results_: Results
 
 
-_Server = TypeVar("_Server", bound=_HasResults)
-
-
-class Outliers(Generic[_Server]):
+class Outliers[Server: _HasResults]:
     """Compares the servers that a balancer chooses from. Under the client's lock.
 
     Attributes:
@@ -86,14 +83,14 @@ class Outliers(Generic[_Server]):
         self._slow_s = inf  # A call that takes longer is slow.
         self._failure_rate = 0.0  # the median server's share of failed calls
         self._calls = 0
-        self._servers: set[_Server] = set()
-        self._recent: deque[_Server] = deque(maxlen=SAMPLE_MAX)
-        self._ejected: list[_Server] = []
+        self._servers: set[Server] = set()
+        self._recent: deque[Server] = deque(maxlen=SAMPLE_MAX)
+        self._ejected: list[Server] = []
         # The servers that the next check judges. If the last check suspected a server, the value
         # has its results of that time. If it has only had a bad result since, the value is empty.
-        self._suspects: dict[_Server, tuple[float, ...]] = {}
+        self._suspects: dict[Server, tuple[float, ...]] = {}
 
-    def update(self, servers: Sequence[_Server]) -> None:
+    def update(self, servers: Sequence[Server]) -> None:
         """Replace the servers to compare, the ejected ones included."""
         self._servers = set(servers)
         self._ejected = [each for each in servers if each._results_.probe_s < inf]
@@ -101,7 +98,7 @@ class Outliers(Generic[_Server]):
             each: latest for each, latest in self._suspects.items() if each in self._servers
         }
 
-    def add(self, server: _Server, latency_s: float, now_s: float) -> bool:
+    def add(self, server: Server, latency_s: float, now_s: float) -> bool:
         """Count a call; return True if it brings an ejected server back."""
         results = server._results_
         if results.probe_s < inf:
@@ -190,7 +187,7 @@ class Outliers(Generic[_Server]):
         allowed = len(latest) * max(rate_min, FAILURE_FACTOR * self._failure_rate)
         return latest.count(FAILED) >= max(RESULTS_MIN, allowed)
 
-    def probe(self, now_s: float) -> _Server | None:
+    def probe(self, now_s: float) -> Server | None:
         """Return an ejected server that is to get the next call."""
         self.due_s = self._check_s
         for server in self._ejected:

@@ -6,13 +6,10 @@ from collections import deque
 from collections.abc import Hashable, Iterable
 from heapq import heappop, heappush
 from math import inf
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from libevrpc.config.lars_settings import AgentSettings
-
-
-Key = TypeVar("Key", bound=Hashable)
 
 
 class HostState:
@@ -33,13 +30,13 @@ class HostState:
         self.streak = 0
 
 
-class _WindowEnd(NamedTuple, Generic[Key]):
+class _WindowEnd[Key: Hashable](NamedTuple):
     at_s: float
     number: int  # It decides a tie, since hosts cannot be compared.
     host: Key
 
 
-class HostQueues(Generic[Key]):
+class HostQueues[Key: Hashable]:
     """The idle queue and the overload queue of one module. One thread, or under one lock.
 
     Attributes:

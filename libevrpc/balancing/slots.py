@@ -14,7 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain, repeat
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 from zlib import crc32
 
 SLOTS_MAX = 1 << 16
@@ -249,15 +249,12 @@ class Member(Protocol):
         """Share of the slots where no center assigns them."""
 
 
-_Member = TypeVar("_Member", bound=Member)
-
-
-class SlotTable(Generic[_Member]):
+class SlotTable[AnyMember: Member]:
     """The owner of each slot of one service, and the backups of the owner. Any thread."""
 
     __slots__ = ("_mask", "_owners", "_ring", "members")
 
-    def __init__(self, members: Sequence[_Member], owners: bytes | None = None) -> None:
+    def __init__(self, members: Sequence[AnyMember], owners: bytes | None = None) -> None:
         """Store an assigned table; where `owners` is None, let the ring assign the slots.
 
         Args:
@@ -305,15 +302,15 @@ class SlotTable(Generic[_Member]):
         """Return the slot of `key`; text is encoded as UTF-8."""
         return crc32(key.encode() if isinstance(key, str) else key) & self._mask
 
-    def owner(self, slot: int) -> _Member:
+    def owner(self, slot: int) -> AnyMember:
         """Return the member that owns `slot` (0..len - 1)."""
         return self.members[self._owners[slot]]
 
-    def owner_of(self, key: bytes) -> _Member:
+    def owner_of(self, key: bytes) -> AnyMember:
         """Return the member that owns the slot of `key`."""
         return self.members[self._owners[crc32(key) & self._mask]]
 
-    def ranking(self, slot: int) -> tuple[_Member, ...]:
+    def ranking(self, slot: int) -> tuple[AnyMember, ...]:
         """Return all members: the owner of the slot, then its backups in order."""
         owner = self._owners[slot]
         rest = (index for index in self.ring().walk(slot) if index != owner)

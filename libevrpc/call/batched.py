@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, S
 from contextvars import ContextVar
 from dataclasses import dataclass
 from inspect import Signature
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, Protocol, overload
 
 from libevrpc.call.interception import is_async, is_generator
 from libevrpc.call.variables import call_variable
@@ -15,10 +15,6 @@ from libevrpc.encoding.hints import BATCHED_MARK, signature_of
 from libevrpc.errors import UsageError, with_article
 from libevrpc.observe.oneline import counted
 from libevrpc.system import system
-
-_Self = TypeVar("_Self")
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 _SIZE_MAX = 65_536
 _WAIT_MAX_S = 60.0
@@ -75,21 +71,21 @@ system.after_fork(lambda: OWN_CALLS.set(None))
 
 class _Decorator(Protocol):
     @overload
-    def __call__(
-        self, handler: Callable[[_Self, list[_Item]], Awaitable[Sequence[_Result | Exception]]], /
-    ) -> Callable[[_Self, _Item], Coroutine[Any, Any, _Result]]: ...
+    def __call__[Owner, Item, Result](
+        self, handler: Callable[[Owner, list[Item]], Awaitable[Sequence[Result | Exception]]], /
+    ) -> Callable[[Owner, Item], Coroutine[Any, Any, Result]]: ...
     @overload
-    def __call__(
-        self, handler: Callable[[_Self, list[_Item]], Sequence[_Result | Exception]], /
-    ) -> Callable[[_Self, _Item], _Result]: ...
+    def __call__[Owner, Item, Result](
+        self, handler: Callable[[Owner, list[Item]], Sequence[Result | Exception]], /
+    ) -> Callable[[Owner, Item], Result]: ...
     @overload
-    def __call__(
-        self, handler: Callable[[list[_Item]], Awaitable[Sequence[_Result | Exception]]], /
-    ) -> Callable[[_Item], Coroutine[Any, Any, _Result]]: ...
+    def __call__[Item, Result](
+        self, handler: Callable[[list[Item]], Awaitable[Sequence[Result | Exception]]], /
+    ) -> Callable[[Item], Coroutine[Any, Any, Result]]: ...
     @overload
-    def __call__(
-        self, handler: Callable[[list[_Item]], Sequence[_Result | Exception]], /
-    ) -> Callable[[_Item], _Result]: ...
+    def __call__[Item, Result](
+        self, handler: Callable[[list[Item]], Sequence[Result | Exception]], /
+    ) -> Callable[[Item], Result]: ...
 
 
 def batched(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable, Sized
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from libevrpc.errors import RpcError
 from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
@@ -38,9 +38,6 @@ EXCESS_FACTOR = 32
 of a server together may exceed their limit by so many times `unsent_bytes_max`: with the default
 settings, by the longest replies of all workers."""
 
-AnyEngine = TypeVar("AnyEngine", bound=Engine, covariant=True)
-_Result = TypeVar("_Result")
-
 
 class StreamOwner(Protocol):
     """Takes the events of one stream."""
@@ -56,7 +53,7 @@ class BindingOwner(Protocol):
         """Take the events of a step. Any thread."""
 
 
-class Binding(Generic[AnyEngine]):
+class Binding[AnyEngine: Engine]:
     """An engine, its transport and its streams. Thread-safe.
 
     One lock is held from a step of the engine until the transport has its bytes: HPACK and gob need
@@ -81,7 +78,7 @@ class Binding(Generic[AnyEngine]):
     )
 
     def __init__(self, engine: AnyEngine, transport: Transport, owner: BindingOwner) -> None:
-        self.engine = engine
+        self.engine: Final = engine
         self.transport = transport
         self.owner = owner
         self.streams: dict[int, Any] = {}
@@ -120,9 +117,9 @@ class Binding(Generic[AnyEngine]):
             self.post(lambda: self.act(event.step))
         return True
 
-    def act(
-        self, step: Callable[..., _Result], *arguments: object, admitted: bool = False
-    ) -> _Result:
+    def act[Result](
+        self, step: Callable[..., Result], *arguments: object, admitted: bool = False
+    ) -> Result:
         """Run a step of the engine, send its bytes, pass on its events, and return its result.
 
         The message of an `admitted` step has been found to have room. It is sent whatever other

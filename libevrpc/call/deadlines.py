@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from heapq import heapify, heappop, heappush
 from math import inf
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 _STALE_MAX = 64
 """Entries of calls that have ended are removed once they outnumber the others by so many."""
-
-AnyCall = TypeVar("AnyCall")
 
 
 class _Entry(NamedTuple):
@@ -18,7 +16,7 @@ class _Entry(NamedTuple):
     key: int
 
 
-class Deadlines(Generic[AnyCall]):
+class Deadlines[AnyCall]:
     """Finds the calls that have expired, in O(log n) each. One thread.
 
     Most calls end long before their deadline. So a connection keeps one timer for the earliest

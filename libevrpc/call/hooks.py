@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from libevrpc.errors import UsageError
 
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 _MARK = "__evrpc_hook__"
 
 
-def on_start(method: _Method) -> _Method:
+def on_start[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a service's method to run in each server process before it starts serving.
 
     The method may be plain or async. Clients cannot call it.
@@ -20,7 +19,7 @@ def on_start(method: _Method) -> _Method:
     return _marked(method, "start")
 
 
-def on_stop(method: _Method) -> _Method:
+def on_stop[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a service's method to run in each server process after its last call.
 
     The method may be plain or async. Clients cannot call it.
@@ -28,7 +27,7 @@ def on_stop(method: _Method) -> _Method:
     return _marked(method, "stop")
 
 
-def lifespan(method: _Method) -> _Method:
+def lifespan[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a service's method to be entered before each process serves, and left after that.
 
     The method is a generator that yields once, or returns a context manager. It may be plain or
@@ -37,7 +36,7 @@ def lifespan(method: _Method) -> _Method:
     return _marked(method, "lifespan")
 
 
-def _marked(method: _Method, kind: str) -> _Method:
+def _marked[Method: Callable[..., Any]](method: Method, kind: str) -> Method:
     if getattr(method, _MARK, kind) != kind:
         raise UsageError(
             f"{getattr(method, '__name__', method)} cannot be both hooks: write two methods"

@@ -101,7 +101,7 @@ class DeclaredKey:
         elif not isinstance(getattr(kind, fields[0], None), property):
             try:
                 known = get_type_hints(kind)
-            except (NameError, TypeError):  # it names a local class, which its library has resolved
+            except NameError, TypeError:  # it names a local class, which its library has resolved
                 return
             if fields[0] not in known:
                 hinted = nearest(fields[0], known)

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 from weakref import WeakKeyDictionary
 
 from libevrpc.errors import StatusCode, UsageError
 
 if TYPE_CHECKING:
     from libevrpc.call.keys import DeclaredKey
-
-_Class = TypeVar("_Class", bound=type)
-_Error = TypeVar("_Error", bound=type[Exception])
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
@@ -26,15 +23,15 @@ class Mark:
 
 
 @overload
-def service(kind: _Class, /) -> _Class: ...
+def service[Class: type](kind: Class, /) -> Class: ...
 @overload
-def service(
+def service[Class: type, Error: type[Exception]](
     *,
     name: str | None = None,
-    errors: Iterable[type[Exception]] | Mapping[_Error, StatusCode] = (),
+    errors: Iterable[type[Exception]] | Mapping[Error, StatusCode] = (),
     key: str | None = None,
     spill: bool = False,
-) -> Callable[[_Class], _Class]: ...
+) -> Callable[[Class], Class]: ...
 def service(
     kind: Any = None,
     /,

@@ -11,7 +11,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from copy import copy
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from libevrpc.aliases import also_named
 from libevrpc.call.binding import Binding
@@ -44,8 +44,6 @@ BURST_GAP_S = 0.0002
 write of its own adds little to its cost, and the handler may be one that blocks its loop."""
 BURST_BYTES_MAX = 16 * 1024
 """The messages of a burst are sent once so much of them waits."""
-
-_T = TypeVar("_T")
 
 
 @also_named("after_fork", "check_length", "end", "on_end", "on_event", "push", "streams")
@@ -296,7 +294,7 @@ class Stream:
             if not self._changed.wait_for(ready, timeout_s):
                 raise TimeoutError(f"the stream is not ready after {timeout_s:g} s")
 
-    async def _when(self, ready: Callable[[], bool], step: Callable[..., _T], *given: bytes) -> _T:
+    async def _when[T](self, ready: Callable[[], bool], step: Callable[..., T], *given: bytes) -> T:
         self._steps += 1
         if not self._steps % STEPS_PER_TURN:
             import asyncio  # programs without coroutines do not load it

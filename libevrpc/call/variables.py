@@ -20,7 +20,7 @@ _other_clearers: dict[Callable[[], object], None] = {}
 
 def call_variable(name: str) -> ContextVar[Any]:
     """Return a context variable that is None by default and in each new thread. At import time."""
-    if not _variables and getattr(sys.flags, "thread_inherit_context", False):
+    if not _variables and sys.flags.thread_inherit_context:
         # Only the start can leave the variables out. Later, nothing distinguishes the thread's own
         # context, or a copy of that, from a copy that the program has passed to the thread.
         threading.Thread.start = _without_call(threading.Thread.start)  # type: ignore[method-assign]

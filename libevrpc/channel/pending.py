@@ -96,7 +96,7 @@ class CallStage(Enum):
     INTERRUPTED = "was interrupted while running"
 
 
-# Each blocking call uses these, and Python 3.11 is slow to look up the member of an enum.
+# Each blocking call uses these, and a global is quicker to read than the member of an enum.
 RUNNING = CallStage.RUNNING
 READING = CallStage.READING
 WAITING = CallStage.WAITING
@@ -367,7 +367,6 @@ class PendingCalls(PendingCore):
         read_arrived: reads the replies that a blocked asyncio loop has left in the socket.
     """
 
-    # Without slots, Python 3.11 is slow to find the methods of a subclass of a type in C.
     __slots__ = (
         "_calls_wait",
         "_deadlines",

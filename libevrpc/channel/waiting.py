@@ -7,15 +7,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Sized
-from typing import Generic, TypeVar
-
-AnyCall = TypeVar("AnyCall")
 
 WAITING_MAX = 100_000
 """Calls that may wait on one connection; further ones fail."""
 
 
-class WaitingCalls(Generic[AnyCall]):
+class WaitingCalls[AnyCall]:
     """The queue of one connection. Its owner asks `decide` after each change.
 
     Attributes:

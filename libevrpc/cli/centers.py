@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
-from typing import TypeVar
 from urllib.parse import urljoin
 
 from libevrpc import ClientController, RpcClient, Stub
@@ -22,7 +21,6 @@ OTHERS_S = 1.0
 """Wait for the other centers without `--timeout`: they only complete the answer of the first."""
 _CENTER = center_pb2.DESCRIPTOR.services_by_name["Center"]
 _TROUBLE = center_pb2.DESCRIPTOR.services_by_name["CenterTrouble"]
-Answer = TypeVar("Answer")
 
 
 def ask_status(
@@ -128,7 +126,9 @@ def _open_center(address: str, given: argparse.Namespace, timeout_s: float | Non
     return open_client(address, given, timeout_s=timeout_s, tls=tls, tls_server_name="")
 
 
-def _ask_first(target: Target, given: argparse.Namespace, ask: Callable[[Stub], Answer]) -> Answer:
+def _ask_first[Answer](
+    target: Target, given: argparse.Namespace, ask: Callable[[Stub], Answer]
+) -> Answer:
     """Ask one center after the other; return the first answer.
 
     Raises:

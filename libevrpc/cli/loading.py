@@ -13,7 +13,7 @@ from importlib.abc import Loader
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, is_protocol
 
 from libevrpc.compat import DEFAULT_EDITION, Rule
 from libevrpc.config.spelling import nearest
@@ -106,7 +106,7 @@ def _relative_imports(file: Path) -> list[ast.ImportFrom]:
     """Return a file's relative imports, except conditional ones, which may have a fallback."""
     try:
         nodes: list[ast.AST] = [ast.parse(file.read_bytes())]
-    except (OSError, SyntaxError, ValueError):  # The import reports these.
+    except OSError, SyntaxError, ValueError:  # The import reports these.
         return []
     for node in nodes:
         if not isinstance(node, ast.If | ast.Try):
@@ -157,7 +157,7 @@ def _called(factory: Callable[[], Any], target: str) -> Any:
     """Return what a class or a factory makes."""
     if inspect.iscoroutinefunction(factory):
         raise UsageError(f"{target} is async: await what it needs in a hook, @libevrpc.on_start")
-    if inspect.isabstract(factory) or getattr(factory, "_is_protocol", False):
+    if inspect.isabstract(factory) or (isinstance(factory, type) and is_protocol(factory)):
         raise UsageError(f"{target} only declares a service: name a class that implements it")
     try:
         signature_of(factory).bind()

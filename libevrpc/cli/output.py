@@ -82,7 +82,7 @@ def _invalid_fields(error: RpcError) -> list[dict[str, str]]:
     try:
         listed = json.loads(error.details.get("invalid-fields", "[]"))
         return [{"field": each["field"], "problem": each["problem"]} for each in listed]
-    except (ValueError, TypeError, KeyError, RecursionError):  # A handler may set any details.
+    except ValueError, TypeError, KeyError, RecursionError:  # A handler may set any details.
         return []
 
 
@@ -112,7 +112,7 @@ def print_json(value: Any, as_json: bool = True) -> None:
     indent = None if as_json else 2
     try:
         text = json.dumps(value, indent=indent, ensure_ascii=False, default=_as_text)
-    except (TypeError, ValueError):  # a msgpack map may have keys that JSON lacks
+    except TypeError, ValueError:  # a msgpack map may have keys that JSON lacks
         text = json.dumps(_with_text_keys(value), indent=indent, ensure_ascii=False)
     print(re.sub(r"[^ -~\n]", partial(_printable, _json_encoding(sys.stdout)), text))
 

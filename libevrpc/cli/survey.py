@@ -6,7 +6,6 @@ import argparse
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import TypeVar
 
 from libevrpc import RpcClient
 from libevrpc.cli.clients import client_settings, open_client
@@ -17,10 +16,8 @@ from libevrpc.config.derived import tls_mode
 from libevrpc.errors import RpcError
 from libevrpc.registry.targets import identity_of, parse_target
 
-Answer = TypeVar("Answer")
 
-
-def ask_all(
+def ask_all[Answer](
     addresses: Sequence[str], given: argparse.Namespace, ask: Callable[[RpcClient], Answer]
 ) -> list[tuple[str, Answer | RpcError, float]]:
     """Return for each server its address, its answer or error, and the seconds it took."""

@@ -50,7 +50,7 @@ class Version:
         """Return what can be compared of it."""
         try:
             [service] = read_interface(json.loads(self.described.interface))
-        except (ValueError, RecursionError):  # It is not typed, or an earlier release sends none.
+        except ValueError, RecursionError:  # It is not typed, or an earlier release sends none.
             return self.outline()
         return service
 

@@ -98,7 +98,7 @@ Step = Reply | RpcError | Retry | Wait
 class Attempts:
     """The tries of one call. One thread at a time.
 
-    What only failed tries use has its default in the class. Python 3.11 is slow to read such an
+    What only failed tries use has its default in the class. Python is slower to read such an
     attribute, so the constructor sets those that every call reads.
 
     Args:

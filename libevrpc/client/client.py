@@ -31,10 +31,10 @@ from libevrpc.client import outgoing
 from libevrpc.client.broadcast import Mode, broadcast, refuse_key
 from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import send_oneway
-from libevrpc.client.future import CallFuture, Response, waited
+from libevrpc.client.future import CallFuture, waited
 from libevrpc.client.method import MethodSpec, open_protocol, typed_method
 from libevrpc.client.options import CallOptions, CallSettings, inherit, parse_options
-from libevrpc.client.proxy import Proxy, ProxyArguments, Service
+from libevrpc.client.proxy import Proxy, ProxyArguments
 from libevrpc.client.router import Router
 from libevrpc.client.streaming import Exchange, StreamCall, new_stream, offer_stream
 from libevrpc.client.stubs import MethodBase, Stub
@@ -566,7 +566,9 @@ class RpcClient(ClientBase):
     """
 
     # The class is annotated as a callable, since mypy takes no Protocol for a `type[...]`.
-    def proxy(self, service: Callable[..., Service], **options: Unpack[ProxyArguments]) -> Service:
+    def proxy[Service](
+        self, service: Callable[..., Service], **options: Unpack[ProxyArguments]
+    ) -> Service:
         """Return an object whose methods call a typed service; see docs/howto/typed-services.md.
 
         Args:
@@ -583,7 +585,7 @@ class RpcClient(ClientBase):
         return cast(Service, Proxy(self, service, options))
 
     @overload
-    def call(
+    def call[Response](
         self, method: str, /, *arguments: Any, result: type[Response], **keywords: Any
     ) -> Response: ...
     @overload
@@ -626,7 +628,7 @@ class RpcClient(ClientBase):
         return outgoing.run(options, (arguments, keywords))
 
     @overload
-    def future(
+    def future[Response](
         self, method: str, /, *arguments: Any, result: type[Response], **keywords: Any
     ) -> CallFuture[Response]: ...
     @overload

@@ -10,12 +10,11 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
-import typing
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
 from contextvars import copy_context
 from math import inf
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self
+from typing import Any, NoReturn, Self
 
 from libevrpc.aliases import also_named
 from libevrpc.channel.sleeping import next_step_s
@@ -24,15 +23,6 @@ from libevrpc.net import background_loop
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.observe.failures import get_logger
 
-if TYPE_CHECKING:  # with defaults, which Python 3.11 lacks, the types may be left out
-    from typing_extensions import TypeVar
-
-    Request = TypeVar("Request", default=Any)
-    Response = TypeVar("Response", default=Any)
-else:
-    Request = typing.TypeVar("Request")
-    Response = typing.TypeVar("Response")
-
 log = get_logger(__name__)
 
 _BY_CALLER = "cancelled_by_caller"
@@ -40,7 +30,7 @@ _BY_CALLER = "cancelled_by_caller"
 
 
 @also_named("is_orphaned", "on_cancel", "settle")
-class Completion(Generic[Response]):
+class Completion[Response = Any]:
     """Holds the eventual result or error of a call, or of one of its steps. Thread-safe.
 
     It takes no lock, so neither Ctrl-C nor a fork can leave one held.
@@ -181,7 +171,7 @@ class Completion(Generic[Response]):
             raise TimeoutError(f"call is not done after {timeout_s:g} s")
 
 
-class CallFuture(Completion[Response], Future[Response]):
+class CallFuture[Response = Any](Completion[Response], Future[Response]):
     """Holds the eventual result of a call that has started. It is thread-safe.
 
     It is a `concurrent.futures.Future`, so it works with `concurrent.futures.wait` and
@@ -289,7 +279,7 @@ def cancel_error() -> RpcError:
     return error
 
 
-def waited(future: Completion[Response]) -> Response:
+def waited[Response](future: Completion[Response]) -> Response:
     """Return the result of a call; cancel it if the wait is interrupted."""
     try:
         while not future.done():

@@ -188,7 +188,7 @@ class CallOptions:
         """
         try:
             fits = timeout_s + 0.0 <= self.settings.timeout_s_max
-        except (TypeError, OverflowError):
+        except TypeError, OverflowError:
             fits = False
         if not fits:
             raise wrong_timeout(timeout_s)

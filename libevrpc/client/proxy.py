@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, overload
 
 from libevrpc.balancing.keys import OwnedKey
 from libevrpc.client.controller import ClientController
@@ -23,10 +23,6 @@ from libevrpc.errors import RpcError, UsageError
 if TYPE_CHECKING:
     from libevrpc.call.contract import Contract, MethodContract
     from libevrpc.call.keys import DeclaredKey
-
-Service = TypeVar("Service")
-Parameters = ParamSpec("Parameters")
-Result = TypeVar("Result")
 
 
 class ProxyArguments(CallArguments, total=False):
@@ -178,7 +174,7 @@ def _keyed(key: DeclaredKey, options: Callable[[], CallOptions], client: ProxyOw
         try:
             found = find(arguments)
             made.key = kind(found.encode() if type(found) is str else bytes_of(found))
-        except (LookupError, AttributeError, TypeError, ValueError):
+        except LookupError, AttributeError, TypeError, ValueError:
             made.key = None  # The server converts the value and forwards the call, or refuses it.
         return made
 
@@ -251,11 +247,11 @@ class _Responses(StreamCall[Any, Any]):
 
 
 @overload
-def as_blocking(
+def as_blocking[**Parameters, Result](
     method: Callable[Parameters, AsyncIterator[Result]],
 ) -> Callable[Parameters, Iterator[Result]]: ...
 @overload
-def as_blocking(
+def as_blocking[**Parameters, Result](
     method: Callable[Parameters, Awaitable[Result]],
 ) -> Callable[Parameters, Result]: ...
 def as_blocking(method: Any) -> Any:

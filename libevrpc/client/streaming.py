@@ -7,18 +7,12 @@ import contextvars
 import threading
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any, Generic, Self
+from typing import Any, Self
 
 from libevrpc.aliases import also_named
 from libevrpc.call.stream import ClientStream
 from libevrpc.client.drivers import start_future
-from libevrpc.client.future import (
-    CallFuture,
-    Completion,
-    Request,
-    Response,
-    cancel_error,
-)
+from libevrpc.client.future import CallFuture, Completion, cancel_error
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import new_call, start_intercepted
 from libevrpc.errors import RpcError, UsageError
@@ -217,7 +211,7 @@ class StreamHandle:
                 ).start()
 
 
-class StreamCall(StreamHandle, Generic[Request, Response]):
+class StreamCall[Request = Any, Response = Any](StreamHandle):
     """Iterates over the responses of a streaming call, and sends its requests.
 
     If the call fails, the iterator raises `RpcError` after the responses that have arrived. Leaving

@@ -8,7 +8,7 @@ from functools import partial
 from importlib import import_module
 from keyword import iskeyword
 from types import ModuleType
-from typing import Any, ClassVar, Generic, Never, Protocol, TypedDict, Unpack
+from typing import Any, ClassVar, Never, Protocol, TypedDict, Unpack
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 
@@ -16,7 +16,7 @@ from libevrpc.aliases import also_named
 from libevrpc.client.broadcast import Mode, broadcast
 from libevrpc.client.controller import ClientController, unknown_argument
 from libevrpc.client.drivers import send_oneway
-from libevrpc.client.future import CallFuture, Request, Response, waited
+from libevrpc.client.future import CallFuture, waited
 from libevrpc.client.method import ClientProtocol, MethodSpec
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import run, start
@@ -65,7 +65,7 @@ class CallArguments(StreamArguments, total=False):
 
 
 @also_named("client", "options", "spec")
-class MethodBase(Generic[Request, Response]):
+class MethodBase[Request = Any, Response = Any]:
     """What the methods of all kinds have in common."""
 
     __slots__ = ("_client_", "_descriptor", "_spec_")
@@ -103,7 +103,7 @@ class MethodBase(Generic[Request, Response]):
         return getattr, (self._client_.stub(descriptor.containing_service), descriptor.name)
 
 
-class StubMethod(MethodBase[Request, Response]):
+class StubMethod[Request = Any, Response = Any](MethodBase[Request, Response]):
     """Calls a unary protobuf method. It is thread-safe.
 
     Call the object itself, or use `future`, `oneway` or `broadcast`.
@@ -219,7 +219,7 @@ class StubMethod(MethodBase[Request, Response]):
         return found
 
 
-class ServerStreamingMethod(MethodBase[Request, Response]):
+class ServerStreamingMethod[Request = Any, Response = Any](MethodBase[Request, Response]):
     """Calls a protobuf method that takes one request and returns a stream of responses."""
 
     def __call__(
@@ -229,7 +229,7 @@ class ServerStreamingMethod(MethodBase[Request, Response]):
         return StreamCall(Exchange(self._options_(**options), request))
 
 
-class ClientStreamingMethod(MethodBase[Request, Response]):
+class ClientStreamingMethod[Request = Any, Response = Any](MethodBase[Request, Response]):
     """Calls a protobuf method that takes a stream of requests and returns one response."""
 
     def __call__(self, requests: Iterable[Request], **options: Unpack[StreamArguments]) -> Response:
@@ -257,7 +257,7 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
         return start_upload(Exchange(self._options_(**options), None, requests), requests, here)
 
 
-class BidiStreamingMethod(MethodBase[Request, Response]):
+class BidiStreamingMethod[Request = Any, Response = Any](MethodBase[Request, Response]):
     """Calls a protobuf method that streams both its requests and its responses."""
 
     def __call__(

@@ -285,7 +285,10 @@ class KnownEndpoints:
 
 def changed_seats(old: Sequence[object], new: Sequence[object]) -> list[int]:
     """Return the positions of `new` that hold another object than in `old`, or that `old` lacks."""
-    return [*compress(range(len(new)), map(is_not, old, new)), *range(len(old), len(new))]
+    return [
+        *compress(range(len(new)), map(is_not, old, new, strict=False)),
+        *range(len(old), len(new)),
+    ]
 
 
 def tags_with_limit(tags: tuple[str, ...], limit: int) -> tuple[str, ...]:

@@ -212,7 +212,7 @@ def _newest_of(
         if record_format != RECORD_FORMAT or newest is None:
             return None
         return decode(newest)
-    except (ValueError, TypeError, ProtocolError):
+    except ValueError, TypeError, ProtocolError:
         return None
 
 

@@ -42,7 +42,7 @@ class Rounds:
         """
         try:
             fields = msgpack.unpackb(record)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return cls()
         match fields:
             case [*origin, str(other_id), int(count), int(stored_s)]:

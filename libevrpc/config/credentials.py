@@ -13,7 +13,7 @@ import re
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise, repeat
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.quotes import has_quoted_name
@@ -50,7 +50,6 @@ _NAME = re.compile(r"#\s*name\s*[:=]\s*(\S.*)", re.IGNORECASE)
 """Names the token on the next line. A comment, since a token may have any form."""
 _READ_AGAIN_S = 0.25
 """After a failure, which may pass without a change of the file, as a lack of descriptors does."""
-_T = TypeVar("_T")
 
 
 def read_secrets(path: str | Path, what: str, *, comments: bool = False) -> list[str]:
@@ -190,7 +189,7 @@ def read_tokens(path: str) -> Tokens | None:
     return Tokens([token.encode("ascii") for token in tokens], names)
 
 
-class Reloading(Generic[_T]):
+class Reloading[T]:
     """Returns, when called, what `read` makes of some files. Thread-safe.
 
     It reads them again after a change, so a new secret needs no restart. While they are invalid,
@@ -200,7 +199,7 @@ class Reloading(Generic[_T]):
         ConfigError: `read` does, the first time.
     """
 
-    def __init__(self, what: str, paths: Iterable[str], read: Callable[[], _T]) -> None:
+    def __init__(self, what: str, paths: Iterable[str], read: Callable[[], T]) -> None:
         self._what, self._read = what, read
         self._paths = list(filter(None, paths))
         # The state is taken first, so that a change during the read is noticed. Both are stored
@@ -208,7 +207,7 @@ class Reloading(Generic[_T]):
         self._latest = list(map(_state, self._paths)), read()
         self._again_s = math.inf
 
-    def __call__(self) -> _T:
+    def __call__(self) -> T:
         """Return the newest valid value."""
         state, (seen, value) = list(map(_state, self._paths)), self._latest
         if state != seen or monotonic_s() >= self._again_s:

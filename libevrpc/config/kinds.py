@@ -7,11 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from importlib import import_module
-from typing import TypeVar
 
 from libevrpc.config.base import Settings, rules_of
-
-_Value = TypeVar("_Value")
 
 _PLACES = {
     "server": ("server_settings", "ServerSettings"),
@@ -24,13 +21,13 @@ _PLACES = {
 """The module and the class of each section."""
 
 
-class _BySection(Mapping[str, _Value]):
+class _BySection[Value](Mapping[str, Value]):
     """Maps each section to what `value_of` returns for its kind."""
 
-    def __init__(self, value_of: Callable[[type[Settings]], _Value]) -> None:
+    def __init__(self, value_of: Callable[[type[Settings]], Value]) -> None:
         self._value_of = value_of
 
-    def __getitem__(self, section: str) -> _Value:
+    def __getitem__(self, section: str) -> Value:
         module, name = _PLACES[section]
         return self._value_of(getattr(import_module(f"libevrpc.config.{module}"), name))
 

@@ -15,7 +15,7 @@ import os
 import re
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, cast, get_origin, get_type_hints
 
 from libevrpc import compat
 from libevrpc.config.base import Settings, rules_of
@@ -66,11 +66,10 @@ WARNINGS_MAX = 100
 _SETTINGS_KEPT_MAX = 16
 """Some programs make a client for each call. Settings are immutable, so equal ones are shared."""
 
-AnySettings = TypeVar("AnySettings", bound=Settings)
 Pairs = tuple[tuple[str, Any], ...]
 
 
-def load_settings(
+def load_settings[AnySettings: Settings](
     kind: type[AnySettings],
     *,
     config: str | os.PathLike[str] | None = None,
@@ -280,7 +279,9 @@ def _warn_of_missing_section(path: str, section: str, sections: Collection[str])
         log.warning("%s has no section [%s], only %s", path, section, others)
 
 
-def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySettings:
+def adjusted[AnySettings: Settings](
+    settings: AnySettings, arguments: Mapping[str, object]
+) -> AnySettings:
     """Return a copy of `settings` with the values in `arguments`, ignoring any that are None.
 
     Raises:
@@ -293,7 +294,7 @@ def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySetti
     return cast(AnySettings, copy)
 
 
-def with_default_edition(settings: AnySettings, edition: str) -> AnySettings:
+def with_default_edition[AnySettings: Settings](settings: AnySettings, edition: str) -> AnySettings:
     """Return a client's settings as they would be if the default edition were this one."""
     given = settings._given_names_()
     if "edition" in given:
@@ -309,7 +310,7 @@ def is_overridden(settings: Settings, name: str) -> bool:
     return name in settings._given_names_() and name not in settings.places()
 
 
-def reread(settings: AnySettings, names: Collection[str]) -> AnySettings:
+def reread[AnySettings: Settings](settings: AnySettings, names: Collection[str]) -> AnySettings:
     """Return settings that have `reload_rules`, with the named lists as their file has them now.
 
     Raises:

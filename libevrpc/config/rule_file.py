@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from libevrpc.config.base import Settings
 from libevrpc.config.credentials import Reloading
@@ -14,10 +13,8 @@ from libevrpc.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
-_Kind = TypeVar("_Kind", bound=Settings)
 
-
-class RuleFile(Generic[_Kind]):
+class RuleFile[Kind: Settings]:
     """Reads the file again after each change. One thread at a time may use it.
 
     Args:
@@ -31,10 +28,10 @@ class RuleFile(Generic[_Kind]):
 
     def __init__(
         self,
-        settings: _Kind,
+        settings: Kind,
         names: tuple[str, ...],
-        check: Callable[[_Kind], object],
-        apply: Callable[[_Kind], object],
+        check: Callable[[Kind], object],
+        apply: Callable[[Kind], object],
     ) -> None:
         self._first = self._applied = self._polled = settings
         self._is_valid = True
@@ -66,7 +63,7 @@ class RuleFile(Generic[_Kind]):
         if earlier is self._polled and self._is_valid:
             self._apply_changes(earlier)
 
-    def _read(self) -> _Kind:
+    def _read(self) -> Kind:
         if not self._names:
             return self._first
         was_valid, self._is_valid = self._is_valid, False
@@ -82,7 +79,7 @@ class RuleFile(Generic[_Kind]):
         self._is_valid = True
         return settings
 
-    def _apply_changes(self, settings: _Kind) -> None:
+    def _apply_changes(self, settings: Kind) -> None:
         changed = [e for e in self._names if getattr(settings, e) != getattr(self._applied, e)]
         if changed:
             self._apply(settings)

@@ -73,7 +73,7 @@ class _ViewedBytes(BytesIO):
     def __del__(self) -> None:
         """Do not close: a view of it may be in the same garbage, as that of a closed transport is.
 
-        Closing would then fail, and Python reports that BufferError from version 3.13 on.
+        Closing would then fail, and Python reports that BufferError.
         """
 
 

@@ -91,7 +91,7 @@ def _places(hint: Any, seen: dict[int, tuple[Any, BytePlaces]]) -> BytePlaces:
     for name in ("__supertype__", "__value__"):  # of a NewType, and of a `type` statement
         try:
             return _places(getattr(hint, name), seen)
-        except (AttributeError, NameError):
+        except AttributeError, NameError:
             pass
     places = BytePlaces(whole=kind in BYTES)
     seen[id(hint)] = hint, places
@@ -117,7 +117,7 @@ def _parts(kind: type, args: tuple[Any, ...]) -> dict[Any, Any]:
         return {sent: hint_or(kind, name, None) for sent, name in names.items()}
     try:
         hints = get_type_hints(kind)
-    except (NameError, AttributeError, TypeError, SyntaxError):  # imported for a type checker only
+    except NameError, AttributeError, TypeError, SyntaxError:  # imported for a type checker only
         return {}
     if issubclass(kind, tuple):  # a NamedTuple
         return dict(enumerate(hints.values()))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import FunctionType, NoneType, SimpleNamespace, UnionType
@@ -12,7 +13,6 @@ from typing import (
     Annotated,
     Any,
     Literal,
-    TypeAlias,
     TypeVar,
     Union,
     get_args,
@@ -22,21 +22,16 @@ from typing import (
 
 from libevrpc.errors import UsageError
 
-Hint: TypeAlias = Any
+type Hint = Any
 """An annotation as a running program has it: a class, `list[int]`, `int | None` and so on."""
 UNIONS = (Union, UnionType)
 BATCHED_MARK = "__evrpc_batched__"
 """The attribute of a method that is written for lists and called for one item."""
 
-# From Python 3.14 on, reading annotations evaluates them (PEP 649). By default, one name that is
-# imported for a type checker only makes that fail for all annotations of the function or class.
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    _quoted_signature = partial(inspect.signature, annotation_format=Format.STRING)
-    _annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
-else:
-    _quoted_signature, _annotations = inspect.signature, inspect.get_annotations
+# Reading annotations evaluates them (PEP 649). By default, one name that is imported for a type
+# checker only makes that fail for all annotations of the function or class.
+_quoted_signature = partial(inspect.signature, annotation_format=Format.STRING)
+_annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
 
 
 class UnreadableHintError(Exception):
@@ -47,7 +42,7 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
     """Return a function's signature; if an annotation is unreadable, all of them are strings."""
     try:
         return inspect.signature(function, follow_wrapped=follow_wrapped)
-    except (NameError, AttributeError, TypeError):
+    except NameError, AttributeError, TypeError:
         return _quoted_signature(function, follow_wrapped=follow_wrapped)
 
 

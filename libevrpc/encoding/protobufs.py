@@ -1,6 +1,6 @@
 """Bodies with protobuf messages: their classes, and how each content type writes them.
 
-Only what is stable from protobuf 5.29 to 7: descriptors and `message_factory`.
+Only what is stable between releases of protobuf: descriptors and `message_factory`.
 """
 
 from __future__ import annotations

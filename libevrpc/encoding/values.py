@@ -40,9 +40,8 @@ def load_json(data: bytes) -> Any:
     """Read a value of JSON.
 
     Raises:
-        BoundError: it has too many values, or they are nested too deeply for Python's decoder:
-            about 1000 levels in Python 3.11, more in later ones, and from 3.14 on as many as the
-            thread's stack holds.
+        BoundError: it has too many values, or they are nested too deeply for Python's decoder,
+            which the thread's stack limits.
         ValueError: it is no JSON.
     """
     check_json(data)
@@ -63,7 +62,7 @@ def load_msgpack(data: bytes) -> Any:
     check_msgpack(data)
     try:
         return msgpack.unpackb(data, strict_map_key=False)
-    except (msgpack.StackError, RecursionError):
+    except msgpack.StackError, RecursionError:
         raise _too_deep() from None
 
 
@@ -217,7 +216,7 @@ def check_msgpack_depth(data: bytes) -> None:
         unpacker.skip()
     except msgpack.StackError:
         raise _too_deep() from None
-    except (ValueError, msgpack.UnpackException):  # the decoder reports what is wrong
+    except ValueError, msgpack.UnpackException:  # the decoder reports what is wrong
         return
 
 

@@ -55,7 +55,7 @@ class OptionReader:
         value = self.left.pop(f"grpc.{name}", None)
         try:
             return None if value is None else int(value)  # programs also give 1e9, or "2000"
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             text = f"option grpc.{name} is {value!r}: must be a whole number"
             raise UnservedError(text) from None
 

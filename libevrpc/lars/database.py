@@ -498,7 +498,7 @@ def _parse_location(location: str, create: bool) -> sa.URL:
     if "://" in location or re.match(r"[^/]*:.*@", location):
         try:
             url = sa.make_url(location)
-        except (sa.exc.ArgumentError, ValueError):
+        except sa.exc.ArgumentError, ValueError:
             raise ConfigError(f"database = ...: not a URL; {right}") from None
         kind = url.get_backend_name().lower()
         if "@" in (url.host or ""):

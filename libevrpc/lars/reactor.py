@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from contextvars import Context
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
 
@@ -70,12 +70,11 @@ class Peer(Protocol):
         """
 
 
-AnyPeer = TypeVar("AnyPeer", bound=Peer)
 Hook = Callable[["Connection"], object]
 
 
 @also_named("dispatch", "loops")
-class _Reactor(Service, Generic[AnyPeer]):
+class _Reactor[AnyPeer: Peer](Service):
     """Loops, and the handlers of messages by id."""
 
     def __init__(self, loops: int, counters: Counters | None) -> None:

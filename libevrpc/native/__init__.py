@@ -24,7 +24,7 @@ from collections.abc import Callable
 from functools import wraps
 from importlib import import_module
 from types import ModuleType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from libevrpc.gil import IS_FREE_THREADED
 from libevrpc.system import system
@@ -37,9 +37,6 @@ __all__ = [
     "replace_time",
     "replaceable",
 ]
-
-_Class = TypeVar("_Class", bound=type)
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 def _load() -> tuple[ModuleType | None, str]:
@@ -62,14 +59,14 @@ Lock: Callable[[], threading.Lock] = getattr(_module, "Lock", threading.Lock)
 """Makes a lock that each call takes. It has no time-outs."""
 
 
-def replaceable(reference: _Class) -> _Class:
+def replaceable[Class: type](reference: Class) -> Class:
     """Return the C type with the name of this class, or the class if C is not in use for it."""
     if _module is None or (IS_FREE_THREADED and not hasattr(_module, reference.__name__)):
         return reference
-    return cast(_Class, getattr(_module, reference.__name__))
+    return cast(Class, getattr(_module, reference.__name__))
 
 
-def accelerated(reference: _Function) -> _Function:
+def accelerated[Function: Callable[..., Any]](reference: Function) -> Function:
     """Put the C function of the same name before a function, which gets all that C leaves."""
     if _module is None:
         return reference
@@ -79,7 +76,7 @@ def accelerated(reference: _Function) -> _Function:
         if IS_FREE_THREADED:
             return reference
         raise
-    return cast(_Function, wraps(reference)(in_c))
+    return cast(Function, wraps(reference)(in_c))
 
 
 def replace_time(

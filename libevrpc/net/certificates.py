@@ -90,8 +90,6 @@ def _certificates(text: bytes, *, is_sent: bool = True) -> list[_Certificate]:
 def chain_of_context(context: ssl.SSLContext) -> Chain:
     """Return the period of a server's own certificate, as a handshake in memory shows it.
 
-    Before Python 3.13, `ssl` does not show the issuers that the peer has sent.
-
     The result is empty if the context has an `sni_callback`, or if it requires client certificates
     and allows only TLS 1.2.
     """

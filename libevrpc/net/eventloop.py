@@ -88,7 +88,7 @@ class EventLoop:
         self._closed = False
         self._stopping = False
         self._signal_error: BaseException | None = None  # see `finish_foreign_turn`
-        # From Python 3.14 on, a thread may inherit the context of the handler that starts it.
+        # A thread may inherit the context of the handler that starts it.
         self._thread = threading.Thread(
             target=Context().run, args=(self._run,), name=name, daemon=True
         )
@@ -289,8 +289,6 @@ class EventLoop:
         jobs = self._jobs
         timers = self._timers
         longest_s = _SLEEP_S_MAX if self._end_turn is None else 0.0
-        # Not `while condition`: CPython 3.11 specializes a running function only at unconditional
-        # jumps.
         while True:
             poller.interrupted = False  # before the reasons for an interruption are read
             if self._stopping or is_done():

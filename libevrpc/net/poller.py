@@ -7,18 +7,17 @@ each job, so that the loop's own thread, which stands by, can take over if the j
 
 from __future__ import annotations
 
+import queue
 import select
 import sys
 import threading
 from collections import deque
 from collections.abc import Callable
-from queue import Empty
 from typing import Any, Protocol
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import UsageError
 from libevrpc.native import replaceable
-from libevrpc.net.inbox import Inbox
 from libevrpc.system import system
 from libevrpc.system.polling import READ, WRITE, PollSet
 
@@ -27,7 +26,7 @@ _EVENTS_MAX = 256
 _CORKED_MAX = 16
 """More transports than this are uncorked before the turn is over, which bounds their delay."""
 NO_MEMORY = MemoryError, SystemError
-"""CPython 3.11 reports some failed allocations as the second. A tuple that is written in an
+"""CPython reports some failed allocations as the second. A tuple that is written in an
 `except` clause would need memory itself."""
 
 
@@ -126,7 +125,8 @@ class Poller:
         self._poll_set = poll_set
         self._on_failure = on_failure
         self._unclaimed: dict[int, float] = {}  # removing a key is atomic
-        self._alarm: Inbox[None] = Inbox()  # a MemoryError can leave an Event locked
+        # A MemoryError can leave an Event locked.
+        self._alarm: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._parked = False
         self._given_back = 0
 
@@ -235,7 +235,7 @@ class Poller:
             seen = self.ticket
             try:
                 self._alarm.get(timeout=tick_s)
-            except Empty:
+            except queue.Empty:
                 if self.claim(seen):
                     return
                 self._parked = True

@@ -162,7 +162,7 @@ def numeric_address(endpoint: Endpoint) -> Address | None:
         found = socket.getaddrinfo(
             endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
         )
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return None
     family, _, _, _, address = found[0]
     return family, address

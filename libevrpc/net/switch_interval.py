@@ -14,7 +14,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from itertools import compress, starmap
-from typing import TypeVar
 
 from libevrpc.clock import monotonic_s
 from libevrpc.gil import IS_FREE_THREADED
@@ -25,8 +24,6 @@ SHORT_US = 23
 Less gains little: Linux adds 50 microseconds to each wait (PR_SET_TIMERSLACK in prctl(2))."""
 _SHORT_S = SHORT_US * 1e-6
 
-_Data = TypeVar("_Data")
-_Result = TypeVar("_Result")
 
 _count_waits = system.count_thread_waits
 """A thread gives up its processor to wait for the GIL."""
@@ -65,7 +62,7 @@ class Batch:
         return sys.getswitchinterval() == _SHORT_S and _count_waits() > self._waits
 
 
-def run_batch(work: Callable[[_Data, Batch], _Result], data: _Data) -> _Result:
+def run_batch[Data, Result](work: Callable[[Data, Batch], Result], data: Data) -> Result:
     """Call `work`, then restore the interval unless the program has set another. Any thread.
 
     Batches are not counted. If another thread's batch restores the interval early, this one waits

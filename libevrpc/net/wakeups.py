@@ -13,8 +13,7 @@ from libevrpc.gil import IS_FREE_THREADED
 class _QueueAsLock:
     """Sleeps at once, whereas a lock of free-threaded Python first yields the processor 40 times.
 
-    On busy cores, each of these is a thread switch (MAX_SPIN_COUNT in Python/lock.c). The time-outs
-    of `SimpleQueue` are reliable in all versions that are free-threaded; see `Inbox`.
+    On busy cores, each of these is a thread switch (MAX_SPIN_COUNT in Python/lock.c).
     """
 
     __slots__ = ("_releases", "locked", "release")

@@ -22,7 +22,6 @@ from libevrpc.config.derived import registry_tls_mode
 from libevrpc.config.spelling import closest
 from libevrpc.errors import ConfigError, Errno, RpcError
 from libevrpc.net.addresses import Endpoint
-from libevrpc.net.inbox import Inbox
 from libevrpc.registry.targets import TLS_SCHEMES, Target
 
 if TYPE_CHECKING:
@@ -199,7 +198,7 @@ def look_up(
     Raises:
         RpcError: the registry has no answer within `wait_s`.
     """
-    answers: Inbox[EndpointSet] = Inbox()
+    answers: queue.SimpleQueue[EndpointSet] = queue.SimpleQueue()
     with closing(open_resolver(target, service, settings)) as resolver:
         resolver.start(lambda found: None if found.remembered else answers.put(found))
         try:

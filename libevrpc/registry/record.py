@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -21,8 +21,6 @@ from libevrpc.registry.session import RegistryError
 VERSION = 1
 RECORD_BYTES_MAX = 256 << 10
 """Longest record of one server."""
-
-_Parsed = TypeVar("_Parsed")
 
 
 class _Record(msgspec.Struct):
@@ -149,7 +147,7 @@ def announcement_of(found: object) -> Announcement:
     return _announcement(_validated(found, _Record))
 
 
-def _validated(found: object, kind: type[_Parsed]) -> _Parsed:
+def _validated[Parsed](found: object, kind: type[Parsed]) -> Parsed:
     if isinstance(found, dict):
         # msgspec 0.23 raises UnicodeEncodeError for an unknown key with half a surrogate pair.
         found = {key: value for key, value in found.items() if key.isascii()}

@@ -12,7 +12,7 @@ import socket
 import ssl
 from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.client_settings import ClientSettings
@@ -45,8 +45,6 @@ _FILES = ("tls_ca_file", "tls_cert_file", "tls_key_file")
 _OUT_OF_DATE = (9, 10)
 _WRONG_PURPOSE = 26
 _WRONG_NAME = (62, 64)
-
-_Result = TypeVar("_Result")
 
 
 def tls_of(
@@ -193,10 +191,10 @@ class RegistrySocket(ssl.SSLSocket):
         self._explains = False
         socket.socket.shutdown(self, how)
 
-    def _explained(self, step: Callable[..., _Result], *arguments: object) -> _Result:
+    def _explained[Result](self, step: Callable[..., Result], *arguments: object) -> Result:
         try:
             return step(*arguments)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise
         except OSError as exc:
             if cause := self._cause(exc):

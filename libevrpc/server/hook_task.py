@@ -71,7 +71,7 @@ class _Task(asyncio.Task[None]):
         self.is_idle = False
         self.is_leaving = False
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         # asyncio adds its callback only afterwards, outside of the hook and of its context.
         self._note_waiter()
         return super().__await__()
@@ -222,7 +222,7 @@ class HookTask:
         return step
 
     @types.coroutine
-    def _in_context(self, awaitable: Awaitable[object]) -> Generator[object, object, None]:
+    def _in_context(self, awaitable: Awaitable[object]) -> Generator[object, object]:
         """Await something, with each of its turns in the owner's context.
 
         The task itself cannot have that context. Only one thread can be in a context, so a task

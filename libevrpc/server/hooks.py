@@ -23,7 +23,7 @@ log = get_logger(__name__)
 
 GetLoop = Callable[[], "asyncio.AbstractEventLoop"]
 """See `ServerThreads.loop_to_wait_for`."""
-_Steps = Generator[tuple[HookOwner, Awaitable[object]], None, None]
+_Steps = Generator[tuple[HookOwner, Awaitable[object]]]
 _LATE_START_S = 5.0
 """How long a stop waits for a start hook that runs on another thread, to stop its object too."""
 
@@ -191,7 +191,7 @@ class Hooks:
         thread = threading.Thread(target=run, name="libevrpc-hooks", daemon=True)
         try:
             thread.start()
-        except RuntimeError:  # Python 3.12 starts no thread in an exit function
+        except RuntimeError:  # The system has no thread left, or Python is about to exit.
             work()
             return
         wait_until(lambda: done.is_set() or self.abandoned.is_set(), [done, self.abandoned])

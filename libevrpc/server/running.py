@@ -98,7 +98,6 @@ async def _wait_in_steps(event: asyncio.Event) -> None:
 
     while not event.is_set():
         with contextlib.suppress(TimeoutError):
-            # Before Python 3.12, `wait_for` makes a task, which the program might cancel.
             async with asyncio.timeout(_MISSED_SIGNAL_S):
                 await event.wait()
 

@@ -16,7 +16,6 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 
 from libevrpc.clock import monotonic_s
-from libevrpc.net.inbox import Inbox
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.system import system
 
@@ -164,7 +163,7 @@ def waking(events: Sequence[StopNotice], wake: Callable[[], object]) -> Iterator
 def _wait_on_lock(
     condition: Callable[[], bool], events: Sequence[StopNotice], until_s: float, step_s: float
 ) -> bool:
-    wakeups: Inbox[None] = Inbox()
+    wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def sleep(timeout_s: float) -> None:
         with contextlib.suppress(queue.Empty):

@@ -8,7 +8,6 @@ import os
 import signal
 import socket
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from typing import IO, TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -228,10 +227,6 @@ class System(Sockets, Files):
     is_linux = False
     has_signals = True
     stop_signals: tuple[signal.Signals, ...] = signal.SIGTERM, signal.SIGINT
-
-    def monotonic_clock(self) -> Callable[[], float]:
-        """Return `time.monotonic`, or a finer clock with the same zero point."""
-        return time.monotonic
 
     @abstractmethod
     def boottime_s(self) -> float:

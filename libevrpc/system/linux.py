@@ -101,7 +101,7 @@ class Linux(Unix):
             import ctypes
 
             return ctypes.CDLL(None).mallopt
-        except (ImportError, OSError, AttributeError):
+        except ImportError, OSError, AttributeError:
             return None
 
     def allocate_and_free(self, size: int) -> None:

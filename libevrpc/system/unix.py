@@ -185,7 +185,7 @@ class Unix(System):
         """See `System`."""
         try:
             os.fstat(fd)
-        except (OverflowError, OSError):
+        except OverflowError, OSError:
             return False
         return True
 

@@ -223,16 +223,6 @@ class Windows(System):
 
     # -- processes ----------------------------------------------------------------------
 
-    def monotonic_clock(self) -> Callable[[], float]:
-        """See `System`. Before Python 3.13, `time.monotonic` ticks only every 15.6 ms here.
-
-        Most calls would seem to take no time, and the balancer could not tell slow servers apart.
-        """
-        if sys.version_info >= (3, 13):
-            return time.monotonic
-        offset_s = time.monotonic() - time.perf_counter()
-        return lambda: time.perf_counter() + offset_s
-
     def boottime_s(self) -> float:
         """See `System`. This clock counts sleep."""
         return time.perf_counter()
@@ -266,7 +256,7 @@ class Windows(System):
         """See `System`."""
         try:
             SelectPoll(fd).poll(0)
-        except (OverflowError, ValueError, OSError):
+        except OverflowError, ValueError, OSError:
             return False
         return True
 

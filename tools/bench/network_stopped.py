@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from network_child import announce, obey, play
 
@@ -17,8 +17,6 @@ from libevrpc import aio
 MESSAGE_BYTES = 64 * 1024
 SHORT_PAUSE_S = 0.01
 SHORT_TIMEOUT_S = 10.0
-
-T = TypeVar("T")
 
 
 class Source:
@@ -81,7 +79,7 @@ class Caller:
         self._timing = False
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def connect(self, address: str) -> None:

@@ -149,7 +149,7 @@ async def serve_asyncio(work: Work) -> None:
                 work()
                 writer.write(header + body)
                 await writer.drain()
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             writer.close()
 
     server = await asyncio.start_server(echo, "127.0.0.1", 0, backlog=4096)

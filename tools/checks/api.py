@@ -117,7 +117,7 @@ def faults(modules: Mapping[str, tuple[str, ...]], pages: Path) -> Iterator[str]
     for entry, page_name in entries.items():
         try:
             pkgutil.resolve_name(entry)
-        except (AttributeError, ImportError, ValueError):
+        except AttributeError, ImportError, ValueError:
             yield f"{page_name}: the entry {entry} names nothing"
 
 

@@ -1,6 +1,6 @@
 """Print one interpreter for each other supported version of Python, oldest first.
 
-Arguments such as 3.11 select versions. A free-threaded one is printed only if it is selected, as by
+Arguments such as 3.15 select versions. A free-threaded one is printed only if it is selected, as by
 3.14t.
 """
 
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from itertools import product
 from pathlib import Path
 
-OLDEST = (3, 11)
+OLDEST = (3, 14)
 NEWEST = (3, 15)
 INSTALLED = Path(__file__).resolve().parents[2] / ".services"
 """Where `make services` puts the versions that Debian lacks."""
@@ -22,9 +22,7 @@ PROBE = "import ensurepip, sys, venv; print(*sys.version_info[:2], int('t' in sy
 
 
 def candidates() -> Iterator[str]:
-    """Yield programs that may be interpreters: from the system, `make services`, PATH and pyenv."""
-    if own := shutil.which("python3", path="/usr/bin"):  # Many users have just this one.
-        yield own
+    """Yield programs that may be interpreters: from `make services`, PATH and pyenv."""
     yield from map(str, sorted(INSTALLED.glob("python*/bin/python3")))
     for minor, suffix in product(range(OLDEST[1], NEWEST[1] + 1), ("", "t")):
         found = shutil.which(f"python3.{minor}{suffix}")

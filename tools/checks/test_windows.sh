@@ -4,7 +4,7 @@
 # the first time. Keeps about 1.5 GB in .services.
 # Usage: tools/checks/test_windows.sh [PYTHON ARGUMENTS]   (with arguments: only these, under Wine)
 set -euo pipefail
-version=${WINDOWS_PYTHON:-3.12}
+version=${WINDOWS_PYTHON:-3.14}
 root=$PWD
 home=$root/.services/windows$version
 fail() { echo "make test-windows: $*" >&2; exit 1; }

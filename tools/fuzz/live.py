@@ -69,7 +69,7 @@ class Live:
                     sock.settimeout(READ_S)
                     while sock.recv(1 << 16):
                         pass
-            except (TimeoutError, ConnectionError, OSError):
+            except TimeoutError, ConnectionError, OSError:
                 pass
             if leave == 2:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # a reset

@@ -102,7 +102,7 @@ class EtcdCluster(Cluster):
         try:
             connection.request(method, path, body or None)
             answer: dict[str, Any] = json.loads(connection.getresponse().read())
-        except (OSError, http.client.HTTPException, ValueError):
+        except OSError, http.client.HTTPException, ValueError:
             return {}
         finally:
             connection.close()

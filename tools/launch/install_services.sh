@@ -18,8 +18,6 @@ packages=(
   postgresql            # the database of the recipes: unit_test/docs/test_recipes.py
   postgresql-common     # named so that its units are disabled
   musl-tools            # builds the data plane against musl: tools/checks/test_plane.sh
-  python3-venv          # Debian's own Python, with its older OpenSSL: tools/checks/find_pythons.py
-  python3-dev
   openssl               # the commands of the manual: unit_test/docs
   curl
   iproute2              # networks of our own: unit_test/faults, tools/measure/faults.py
@@ -90,7 +88,7 @@ install_xds() {
       @grpc/grpc-js@1.14 @grpc/grpc-js-xds@1.14 ||
     echo "make services: npm cannot install @grpc/grpc-js-xds; its tests cannot run" >&2
   [ -d "$prefix/python/envoy" ] ||
-    python3 -m pip install --quiet --no-deps --no-compile --target "$prefix/python" xds-protos==1.85.0 ||
+    python3 -m pip install --quiet --no-deps --no-compile --target "$prefix/python" xds-protos==1.86.1 ||
     echo "make services: pip cannot install xds-protos; its test cannot run" >&2
 }
 
@@ -101,7 +99,7 @@ for package in "${packages[@]}"; do
 done
 if [ "${1-}" = --missing ]; then echo "${missing[@]}"; exit; fi
 # These installs run beside apt, which uses only one core and none of their files.
-{ install_consul; install_kubernetes; for version in 3.{11..15} 3.14t; do install_python "$version"; done; } &
+{ install_consul; install_kubernetes; for version in 3.14 3.15 3.14t; do install_python "$version"; done; } &
 trap wait EXIT
 if [ ${#missing[@]} = 0 ]; then install_xds; echo "installed already: ${packages[*]}"; exit; fi
 command -v apt-get >/dev/null || fail "no apt-get here: install these yourself: ${missing[*]}"

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from random import Random
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, get_args
 
 import msgspec
-
-Value = TypeVar("Value")
 
 UnaryMethod = Literal["thread", "quick", "inline", "task", "scarce", "batch", "task_batch", "hop"]
 StreamMethod = Literal["down", "up", "both", "task_down", "task_up", "task_both"]
@@ -114,11 +112,11 @@ class Dice(Random):
         """Return True in this share of the draws."""
         return self.random() < share
 
-    def maybe(self, share: float, *values: Value) -> Value | Literal[0]:
+    def maybe[Value](self, share: float, *values: Value) -> Value | Literal[0]:
         """Return one of the values in this share of the draws, and otherwise 0."""
         return self.choice(values) if self.chance(share) else 0
 
-    def some(self, values: Sequence[Value]) -> tuple[Value, ...]:
+    def some[Value](self, values: Sequence[Value]) -> tuple[Value, ...]:
         """Return about half of the values, and at least one."""
         return tuple(each for each in values if self.chance(0.5)) or (self.choice(values),)
 

@@ -58,14 +58,14 @@ def unpack(request: BytesValue) -> Job:
 
 def responses(messages: Iterator[bytes]) -> Iterator[BytesValue]:
     """Yield the messages of a typed handler, and close it when the server closes this stream."""
-    with closing(cast(Generator[bytes, None, None], messages)):
+    with closing(cast(Generator[bytes], messages)):
         for message in messages:
             yield BytesValue(value=message)
 
 
-def closing_async(messages: AsyncIterator[bytes]) -> aclosing[AsyncGenerator[bytes, None]]:
+def closing_async(messages: AsyncIterator[bytes]) -> aclosing[AsyncGenerator[bytes]]:
     """Return a context manager that closes the generator of an async typed handler."""
-    return aclosing(cast(AsyncGenerator[bytes, None], messages))
+    return aclosing(cast(AsyncGenerator[bytes], messages))
 
 
 class ProtobufSwarm:

@@ -185,7 +185,7 @@ def without_zeros(**settings: Any) -> dict[str, Any]:
     return {name: value for name, value in settings.items() if value}
 
 
-def intercept(call: Call) -> Generator[None, Any, None]:
+def intercept(call: Call) -> Generator[None, Any]:
     """Set a context variable for the handler, and check that it is still there afterwards."""
     if call.side != "server":
         yield

@@ -7,7 +7,6 @@ import dataclasses
 import errno
 import inspect
 import subprocess
-import sys
 import types
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
@@ -153,7 +152,7 @@ def unannotated(self, value) -> int: ...
 def no_result(self, value: int): ...
 def starred(self, *values: int) -> int: ...
 def uncarried(self, value: int) -> list[RpcClient]: ...
-def unreadable(self, value: "Missing") -> int: ...  # noqa: F821
+def unreadable(self, value: Missing) -> int: ...  # noqa: F821
 def two_streams(self, one: Iterator[int], two: Iterator[int]) -> int: ...
 def default_stream(self, items: Iterator[int] = ()) -> int: ...
 def default_field(self, size: int = pydantic.Field(5)) -> int: ...
@@ -244,7 +243,6 @@ def test_the_type_variables_of_a_contract_are_filled_in():
         RpcServer().add_object(libevrpc.service(types.new_class("Odd", (Pages[Line],)))())
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the syntax of Python 3.12")
 def test_type_parameters_are_found_in_annotations_that_are_texts():
     exec("class Store[T]:\n def get(self) -> 'T': return {'item': 'a'}", names := {})
     kind = libevrpc.service(types.new_class("Lines", (names["Store"][Line],)))

@@ -56,7 +56,7 @@ class Span:
 @dataclass
 class Node:
     value: int
-    next: "Node | None" = None
+    next: Node | None = None
     spans: tuple[Span, ...] = ()
 
 

@@ -16,7 +16,6 @@ import pytest
 from libevrpc import ClientController, RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.settings import ClientSettings
-from libevrpc.registry.backends.center.adapter import STARTS_THREADS_AT_EXIT
 from libevrpc.registry.base import open_resolver
 from libevrpc.registry.targets import parse_target
 from unit_test.registry.fake_center import FakeCenter, map_of
@@ -194,7 +193,6 @@ threading.Event().wait(0.02)
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not STARTS_THREADS_AT_EXIT, reason="needs new threads during the exit")
 @pytest.mark.parametrize("ending", ["kept = run()", DROPPING], ids=["kept", "dropped"])
 def test_clients_that_end_after_one_call_leave_a_lost_cluster(
     tmp_path, center, dead, serving, monkeypatch, ending

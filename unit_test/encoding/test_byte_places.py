@@ -19,7 +19,7 @@ RAW, TEXT = b"\x00\xff", "AP8="
 @dataclass
 class Node:
     data: bytes = field(metadata={"gob": "Data"})
-    next: "Node | None"
+    next: Node | None
 
 
 class Pair(NamedTuple):
@@ -33,7 +33,7 @@ class Entry(TypedDict):
 
 @dataclass
 class Unreadable:
-    data: "Missing"  # noqa: F821
+    data: Missing  # noqa: F821
 
 
 @pytest.mark.parametrize(

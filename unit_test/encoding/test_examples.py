@@ -98,13 +98,13 @@ def test_it_meets_the_limits_of_each_library(kind, limits):
 
 class Sum(BaseModel):
     kind: Literal["sum"]
-    left: "Sum | Product | Number" = Field(discriminator="kind")
-    right: "Sum | Product | Number"
+    left: Sum | Product | Number = Field(discriminator="kind")
+    right: Sum | Product | Number
 
 
 class Product(BaseModel):
     kind: Literal["product"]
-    factors: "list[Sum | Product | Number]" = Field(min_length=2)
+    factors: list[Sum | Product | Number] = Field(min_length=2)
 
 
 class Number(BaseModel):
@@ -230,14 +230,14 @@ def test_a_pattern_gets_its_shortest_match_of_the_least_length(pattern, length, 
 
 @dataclass
 class Tree:
-    left: "Tree | None"
-    rest: "list[Tree]"
+    left: Tree | None
+    rest: list[Tree]
     size: int = 1
 
 
 @dataclass
 class Circle:
-    next: "Circle"
+    next: Circle
 
 
 @pytest.mark.parametrize(

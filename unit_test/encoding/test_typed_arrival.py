@@ -32,7 +32,6 @@ from libevrpc.encoding import objects
 from libevrpc.encoding.conversion import converter
 from libevrpc.encoding.typed.builder import check_hint
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
-from libevrpc.encoding.typed.models.schemas import RELEASE
 from libevrpc.encoding.typed.writing import Purpose
 from unit_test.support.codecs import BOTH, failing, one, passed, returned, shown
 from unit_test.support.models import Cents, state_of
@@ -79,7 +78,7 @@ class Sparse(msgspec.Struct, omit_defaults=True, rename="camel", forbid_unknown_
 
 class Said(TypedDict):
     role: Literal["user"]
-    parts: "NotRequired[Iterable[Path]]"
+    parts: NotRequired[Iterable[Path]]
 
 
 class Answered(TypedDict):
@@ -336,9 +335,9 @@ def test_an_argument_that_validation_would_change_is_refused():
 
 class Node(BaseModel, arbitrary_types_allowed=True):
     name: str = ""
-    children: list["Node"] = []
-    parent: "Node | None" = Field(None, exclude=True, repr=False)
-    near: list["Node"] = Field([], exclude=True, repr=False)
+    children: list[Node] = []
+    parent: Node | None = Field(None, exclude=True, repr=False)
+    near: list[Node] = Field([], exclude=True, repr=False)
     local: Any = Field(None, exclude=True)
     icon: bytes = Field(b"", exclude=True)
     pixels: np.ndarray | None = Field(None, exclude=True)
@@ -500,7 +499,6 @@ class Price(BaseModel):
         return self
 
 
-@pytest.mark.skipif(RELEASE < (2, 14), reason="an earlier Pydantic may validate it again")
 def test_an_instance_within_a_dict_is_not_validated_again():
     price = Price(amount=1999)
     assert (

@@ -6,7 +6,6 @@ import itertools
 import json
 import random
 import re
-import sys
 import types
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -47,7 +46,7 @@ class Holder:
 
 @dataclass
 class Unreadable:
-    value: "Missing"  # noqa: F821
+    value: Missing  # noqa: F821
 
 
 def model(field, hint=str, **config):
@@ -363,7 +362,6 @@ def test_a_fault_of_a_class_is_not_blamed_on_the_caller():
         Codec(faulty, "result", 2002).decode(b"{}", JSON)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the syntax of Python 3.12")
 def test_aliases_are_followed():
     names = {"np": np, "NDArray": NDArray, "Line": Line}
     exec("type F = np.float32; type Many[T] = list[T]; type Json = list[Json] | int", names)

@@ -88,7 +88,7 @@ class Dog(BaseModel):
 
 
 class Chain(BaseModel):
-    next: "Chain | None" = None
+    next: Chain | None = None
 
 
 def estimate(hint, message, by_pydantic=True, bytes_max=10**9, trusts=False, trial_bytes=None):
@@ -132,7 +132,7 @@ def test_a_field_that_is_not_sent_costs_what_its_default_makes_anew(kind, size):
 
 def test_the_defaults_of_a_class_that_contains_itself_count_for_four_levels():
     class Endless(BaseModel):
-        next: "Endless" = Field(default_factory=print)
+        next: Endless = Field(default_factory=print)
 
     assert list(own(Endless).defaults.values()) == [4 * own(Endless).empty + LIST + TEXT]
 

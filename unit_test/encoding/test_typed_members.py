@@ -24,7 +24,6 @@ from libevrpc.encoding.hints import union_of
 from libevrpc.encoding.protobufs import JSON_FOR_HTTP
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec
 from libevrpc.encoding.typed.models.mark import note_as_marks, with_note
-from libevrpc.encoding.typed.models.schemas import RELEASE
 from libevrpc.encoding.typed.places import place_of
 from libevrpc.encoding.typed.similar import may_hold_similar
 from unit_test.support.codecs import BOTH, failing, one, passed, returned, shown
@@ -198,7 +197,7 @@ def test_a_member_in_a_result_model_keeps_its_class(hint, member, kind):
     model = one(hint)
     value = model(x=member)
     # An earlier Pydantic makes the first of two NamedTuples already in the model's constructor.
-    assert classes_in(value.x) == classes_in(member) or (RELEASE < (2, 14) and type(member) is Span)
+    assert classes_in(value.x) == classes_in(member)
     assert classes_in(returned(model, value, kind)) == classes_in(value)
     assert shown(model, value, kind) == shown(model, value, JSON_FOR_HTTP)
 
@@ -235,7 +234,7 @@ def test_validators_see_the_right_class_and_run_once(kind):
     reply = encoded(Checked, value, kind)
     runs.clear()
     assert Codec(Checked, "it", 2002).decode(reply, kind) == value
-    assert len(runs) == 1 or RELEASE < (2, 14)  # Earlier ones validate an instance again.
+    assert len(runs) == 1
 
 
 @BOTH

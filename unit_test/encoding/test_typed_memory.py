@@ -93,12 +93,12 @@ Row = pydantic.create_model("Row", **{f"f{n}": (pydantic.NonNegativeInt, ...) fo
 
 class Sum(pydantic.BaseModel):
     sign: Literal["+"]
-    of: "Sum | Product | int"
+    of: Sum | Product | int
 
 
 class Product(pydantic.BaseModel):
     sign: Literal["*"]
-    of: "Sum | Product | int"
+    of: Sum | Product | int
 
 
 class Aliased(pydantic.BaseModel, populate_by_name=True):

@@ -272,8 +272,8 @@ def test_a_subclass_arrives_as_the_class_of_each_place(edition):
 
 
 class Node(BaseModel):
-    parent: "Node | None" = None
-    children: list["Node"] = []
+    parent: Node | None = None
+    children: list[Node] = []
 
 
 @pytest.mark.parametrize("edition", ["0.3", "0.4"])

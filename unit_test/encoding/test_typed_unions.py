@@ -96,7 +96,7 @@ class OtherTagged:
 
 @dataclass
 class Archive:
-    entries: "list[Archive | Upload]"
+    entries: list[Archive | Upload]
 
 
 @dataclass

@@ -159,7 +159,7 @@ class TeamRow(Table):
     __tablename__ = "teams"
     id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
     budget: orm.Mapped[int]
-    members: orm.Mapped[list["MemberRow"]] = orm.relationship()
+    members: orm.Mapped[list[MemberRow]] = orm.relationship()
 
     @property
     def size(self):

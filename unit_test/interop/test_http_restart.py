@@ -48,7 +48,7 @@ class Caller:
             try:
                 connection.request("POST", "/Work/do", body, {"Content-Type": "application/json"})
                 answer = connection.getresponse()
-            except (ConnectionError, http.client.RemoteDisconnected):
+            except ConnectionError, http.client.RemoteDisconnected:
                 connection.close()
                 continue
             told = answer.status, answer.read()

@@ -511,7 +511,7 @@ def test_an_allocation_that_fails_costs_at_most_a_connection(inline):
             try:
                 raw.call(f"Memory.{method}", arguments, content_type=1, timeout_ms=timeout_ms)
                 return raw.reply().error_code
-            except (AssertionError, ConnectionError):
+            except AssertionError, ConnectionError:
                 return None
 
         # All workers start now, because `Thread.start` waits for ever if the new thread lacks
@@ -526,33 +526,6 @@ def test_an_allocation_that_fails_costs_at_most_a_connection(inline):
                 outcomes.update(call(raw, "echo", b'["a"]', 300) for _ in range(2))
                 call(other, "restore", b"[]")
         assert {0, None} <= outcomes
-
-
-POOL_SHORT_OF_MEMORY = """
-import _testcapi, gc
-from libevrpc.server.executors.workers import WorkerPool
-
-pool, failures = WorkerPool(1, 1), 0
-for after in range(20):
-    gc.collect()  # it empties the lists of free objects, so that each new object is an allocation
-    _testcapi.set_nomemory(after, after + 1)
-    try:
-        pool.can_run_loop(1)
-    except MemoryError:
-        failures += 1
-    finally:
-        _testcapi.remove_mem_hooks()
-print(failures > 0, pool.can_run_loop(1))
-"""
-
-
-@pytest.mark.slow
-@needs_c
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="locks of Python 3.14 allocate nothing")
-def test_an_allocation_that_fails_does_not_leave_the_workers_locked():
-    pytest.importorskip("_testcapi")
-    command = [sys.executable, "-c", POOL_SHORT_OF_MEMORY]
-    assert subprocess.check_output(command, cwd=PACKAGE.parent, timeout=WAIT_S) == b"True True\n"
 
 
 def test_a_warning_that_fails_does_not_end_the_loop(serve, monkeypatch):

@@ -45,7 +45,6 @@ def test_the_thread_that_reads_into_a_place_releases_it():
             len(place)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="a class cannot be a buffer")
 @pytest.mark.parametrize("is_free_threaded", [False, True])
 @pytest.mark.parametrize("whole", [b"abcdef", memoryview(b"abcdef"), bytearray(b"abcdef")])
 def test_slices_of_slices_keep_their_bytes_and_their_owner(monkeypatch, is_free_threaded, whole):

@@ -61,11 +61,7 @@ def in_copy(work):
         pytest.param(lambda work: in_pool(in_copy, work), NOTHING, id="copy of a pool's context"),
         pytest.param(in_copy, INHERITED, id="copy"),
         pytest.param(lambda work: in_pool(int) or work(), INHERITED, id="the handler afterwards"),
-        pytest.param(
-            in_thread_with_context,
-            INHERITED,
-            marks=pytest.mark.skipif(sys.version_info < (3, 14), reason="it needs Python 3.14"),
-        ),
+        pytest.param(in_thread_with_context, INHERITED, id="thread with a context"),
     ],
 )
 def test_only_a_copied_context_passes_metadata_and_deadline_on(serving, run, expected):

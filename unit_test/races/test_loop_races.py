@@ -5,7 +5,6 @@ import select
 import threading
 from contextlib import closing
 from functools import partial
-from queue import Empty
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +14,6 @@ from center.core.messages import Report
 from center.mailbox import Mailbox
 from libevrpc.net.asyncio_bridge import AsyncioLoop, Waiter
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.net.inbox import Inbox
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.registry.state_file import StateFile
 
@@ -106,21 +104,6 @@ def test_a_thread_that_parks_still_gets_the_loop(race, ending):
         stood_by()
         assert poller.owner
         loop.stop()
-
-
-def test_an_inbox_wakes_its_reader(race):
-    for _ in race.schedules():
-        inbox = Inbox()
-        assert race.run(inbox.get, partial(inbox.put, 1))[0] == 1
-
-
-def test_two_writers_may_wake_one_inbox(race):
-    for _ in race.schedules():
-        inbox = Inbox()
-        with pytest.raises(Empty):
-            inbox.get(0.0)
-        race.run(partial(inbox.put, 1), partial(inbox.put, 2))
-        assert {inbox.get(), inbox.get()} == {1, 2}
 
 
 def test_a_serial_thread_that_ends_leaves_no_job_behind(race):

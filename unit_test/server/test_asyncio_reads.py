@@ -515,7 +515,6 @@ def test_what_a_signal_handler_raises_within_a_turn_reaches_the_program(no_takeo
         assert client.call("Service.quick") == "libevrpc-loop-0"
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the eager tasks of Python 3.12")
 def test_an_eager_task_factory_runs_no_handler_within_a_turn(no_takeover, own):
     def factory(loop, coroutine, context=None, **ignored):
         return asyncio.Task(coroutine, loop=loop, context=context, eager_start=True)

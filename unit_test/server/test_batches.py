@@ -198,7 +198,7 @@ class Lengths(Protocol):
 
 class Counter(Lengths):
     @batched()
-    def length(self, texts: "list[str]") -> "Sequence[int | ValueError]":
+    def length(self, texts: list[str]) -> Sequence[int | ValueError]:
         return [len(each) or ValueError("empty") for each in texts]
 
 

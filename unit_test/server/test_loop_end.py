@@ -138,8 +138,6 @@ def test_a_server_starts_its_loop_after_the_main_thread_has_ended():
         "        print(client.call('Late.run'))\n"
         "threading.Thread(target=serve).start()\n"
     )
-    if sys.version_info[:2] == (3, 12) and sys.version_info.micro < 3:
-        pytest.skip("this Python starts no thread once the main thread has ended")
     assert subprocess.check_output([sys.executable, "-c", program], timeout=WAIT_S) == b"7\n"
 
 

@@ -160,7 +160,7 @@ class Cat(pydantic.BaseModel):
     kind: Literal["cat", "kitten"] = "cat"
     note: str | None = None
     count: int = 3
-    friend: "Cat | None" = None
+    friend: Cat | None = None
 
 
 class Dog(pydantic.BaseModel):
@@ -239,7 +239,7 @@ class Visit:
     log: Log
     span: tuple[str, datetime]
     mixed: list[str] | dict[str, datetime]
-    before: "Visit | None" = None
+    before: Visit | None = None
 
 
 def test_times_outside_models_have_their_formats():

@@ -51,10 +51,8 @@ class Unreadable:
 
 @pytest.fixture
 def program(monkeypatch):
-    # Before Python 3.14, such a module cannot be loaded without that import.
-    head = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
     monkeypatch.setitem(sys.modules, "lazy_program", module := type(sys)("lazy_program"))
-    exec(head + PROGRAM, vars(module))
+    exec(PROGRAM, vars(module))
     return module
 
 

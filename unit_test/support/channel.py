@@ -61,7 +61,7 @@ class Fake:
                     self.requests.append(event)
                     try:
                         self._answer(sock, event)
-                    except (BrokenPipeError, ConnectionResetError):  # the client has gone
+                    except BrokenPipeError, ConnectionResetError:  # the client has gone
                         return
 
     def close(self) -> None:

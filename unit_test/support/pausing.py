@@ -1,8 +1,8 @@
 """Run threads one at a time, and pause one of them at each line of the library in turn.
 
     for _ in race.schedules():
-        inbox = Inbox()
-        assert race.run(inbox.get, partial(inbox.put, 1))[0] == 1
+        event = InterruptibleEvent()
+        assert race.run(event.wait, event.set)[0]
 
 A thread runs until it waits or is paused. A paused thread goes on when no other can. Unlike in
 other tests in virtual time, the clock never jumps by itself, so no time-out hides a lost wake-up:

@@ -56,7 +56,7 @@ class Peers:
     def _serve(self, sock: socket.socket) -> None:
         try:
             self._script(sock)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             pass
         except BaseException as exc:  # noqa: BLE001 - raised again where the test ends
             self.failures.append(exc)

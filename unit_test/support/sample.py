@@ -6,7 +6,7 @@ that was skipped, and the tests of the interpreter and of the data plane themsel
 
 Recording what each test reaches would cost more than the samples save. The quick tests of a file
 run first, so that a sample of the quick tests alone is complete too. Only the process of pytest is
-watched, and only from Python 3.14 on. Without a record, a sample has all tests.
+watched. Without a record, a sample has all tests.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ Record = tuple[float, list[int]]
 """The seconds that a test took, and the lines and branches that it reached first."""
 
 
-IS_RECORDING = RECORD in os.environ and sys.version_info >= (3, 14)
+IS_RECORDING = RECORD in os.environ
 repeats_a_suite = pytest.mark.skipif(IS_RECORDING, reason="it repeats a suite, as samples do")
 """Leaves a test to the sampled runs, in which the suite that it starts is a sample too."""
 
@@ -135,7 +135,7 @@ def records_in(folder: str) -> dict[str, Record]:
 
 
 @pytest.hookimpl(wrapper=True)  # around the selection by marks and names
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None]:
     records = records_in(os.environ[SAMPLE]) if SAMPLE in os.environ else {}
     for item in items if records else ():
         if item.nodeid not in records or item.nodeid.startswith(WHOLE_FOLDERS):

@@ -6,12 +6,10 @@ import contextlib
 import inspect
 from collections.abc import Collection
 from types import CodeType
-from typing import Any, TypeVar
+from typing import Any
 
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import Errno, RpcError
-
-_Exception = TypeVar("_Exception", bound=BaseException)
 
 
 def attributes_of(exception: BaseException) -> dict[str, Any]:
@@ -24,7 +22,9 @@ def attributes_of(exception: BaseException) -> dict[str, Any]:
     }
 
 
-def make_with(kind: type[_Exception], attributes: dict[str, Any]) -> _Exception:
+def make_with[AnyError: BaseException](
+    kind: type[AnyError], attributes: dict[str, Any]
+) -> AnyError:
     """Return an exception with these attributes, without running its constructor.
 
     Raises:
@@ -34,7 +34,7 @@ def make_with(kind: type[_Exception], attributes: dict[str, Any]) -> _Exception:
     while not inspect.isbuiltin(base.__new__):
         base = base.__base__
     try:
-        made: _Exception = base.__new__(kind)
+        made: AnyError = base.__new__(kind)
     except TypeError:
         text = f"{kind.__name__} cannot be made from its fields; declare another class"
         raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None

@@ -66,7 +66,7 @@ def is_plain(value: object) -> bool:
     """Return True for a value that arrives with its type although it has no annotation."""
     try:
         _write(value)
-    except (KeyError, RecursionError):
+    except KeyError, RecursionError:
         return False
     return True
 

@@ -142,5 +142,5 @@ def are_equal(first: Plain, second: Plain) -> bool:
             return all(are_equal(own[name], other[name]) for name in own.keys() & other.keys())
         return first.keys() == second.keys() and all(are_equal(first[k], second[k]) for k in first)
     if isinstance(first, list) and isinstance(second, list):
-        return len(first) == len(second) and all(map(are_equal, first, second))
+        return len(first) == len(second) and all(map(are_equal, first, second, strict=False))
     return bool(first == second) and isinstance(first, bool) == isinstance(second, bool)

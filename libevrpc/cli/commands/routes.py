@@ -192,7 +192,7 @@ def _time(value: object) -> str:
 def _user() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
+    except KeyError, OSError:  # a container's user may have no name
         return f"uid {system.user_id()}"
 
 

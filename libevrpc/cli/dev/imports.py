@@ -27,7 +27,7 @@ def stamp_of(path: str) -> str:
     """Return a text that changes with each edit of a file; empty if the file is missing."""
     try:
         status = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return f"{status.st_mtime_ns} {status.st_size}"
 

@@ -66,7 +66,7 @@ class Authority:
         try:
             trusted = x509.load_pem_x509_certificates(_read_pem(path))
             others = [each for each in trusted if each.subject != self.certificate.subject]
-        except (ValueError, KeyError, x509.InvalidVersion):  # Version 42 raises KeyError too.
+        except ValueError, KeyError, x509.InvalidVersion:  # Version 42 raises KeyError too.
             raise ConfigError(f"{path}: not a certificate; copy the authority's over it") from None
         if self.certificate in trusted:
             return b""
@@ -116,7 +116,7 @@ def read_authority(key_file: Path, certificate_file: Path) -> Authority:
     try:
         certificate = x509.load_pem_x509_certificate(_read_pem(certificate_file))
         certificate.verify_directly_issued_by(certificate)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion:
         raise ConfigError(
             f"{certificate_file}: not the certificate of an authority; restore it from any other"
             " folder of the cluster"
@@ -134,7 +134,7 @@ def read_key(path: Path) -> Key:
     """
     try:
         key = serialization.load_pem_private_key(_read_pem(path), password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):  # TypeError: it has a password.
+    except ValueError, TypeError, UnsupportedAlgorithm:  # TypeError: it has a password.
         key = None
     if not isinstance(key, Key):
         raise ConfigError(f"{path}: not a key as `libevrpc keygen` wrote it; restore it")

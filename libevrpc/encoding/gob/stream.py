@@ -31,7 +31,7 @@ from libevrpc.encoding.gob.stream_types import StreamType, TypeTable
 
 _COMPACT_BYTES = 64 * 1024
 """Bytes that were read are deleted from the buffer once there are so many, or no others."""
-_Steps = Generator[None, None, None]
+_Steps = Generator[None]
 _RAW = frozenset({Kind.BYTES, Kind.STRING, *SELF_ENCODED})
 _NUMBERS = frozenset({Kind.BOOL, Kind.INT, Kind.UINT, Kind.FLOAT})
 

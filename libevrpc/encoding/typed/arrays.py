@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from itertools import chain
-from typing import Any, TypeAlias, get_args, get_origin
+from typing import Any, get_args, get_origin
 
 import numpy
 from msgpack import ExtType
@@ -16,8 +16,8 @@ from libevrpc.encoding.typed.other_types import ARRAY_DATA, Plain
 from libevrpc.encoding.values import VALUES_MAX
 from libevrpc.errors import ProtocolError
 
-Array: TypeAlias = "numpy.ndarray[Any, Any]"
-Dtype: TypeAlias = "numpy.dtype[Any]"
+type Array = "numpy.ndarray[Any, Any]"
+type Dtype = "numpy.dtype[Any]"
 
 _TIMES = r"[mM]8(\[([1-9][0-9]{0,3})?[a-zA-Z]{1,2}\])?"
 _DTYPE = rf"[<>|](b1|[iu][1248]|f[248]|c(8|16)|{_TIMES}|[SU][1-9][0-9]{{0,7}})"
@@ -130,7 +130,7 @@ def _of_lists(hint: Hint, lists: list[Plain]) -> Array:
                 if min(items) < limits.min or max(items) > limits.max:  # type: ignore[operator]
                     raise OverflowError
             return numpy.array(items, dtype).reshape(shape)
-    except (OverflowError, FloatingPointError):
+    except OverflowError, FloatingPointError:
         raise ValueError(f"Expected numbers in the range of {dtype}") from None
 
 

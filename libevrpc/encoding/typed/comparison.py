@@ -266,7 +266,7 @@ def _is_deduplicated(sent: Sequence[Value], read: list[Value]) -> bool:
             return False
         # If a set always has the same order, then `sent` is no earlier outcome, but was reordered.
         orders = {tuple(set(each)) for each in (sent, sent[::-1], read)}
-    except (TypeError, ValueError):  # an item has no hash
+    except TypeError, ValueError:  # an item has no hash
         return False
     return len(read) < len(sent) or len(orders) > 1
 

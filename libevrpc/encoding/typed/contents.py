@@ -95,7 +95,7 @@ def found_at(data: Plain, path: KeyPath, otherwise: object) -> Plain:
     try:
         for key in path:
             data = data[key]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return otherwise
     return data
 

@@ -78,7 +78,7 @@ class Search:
         """Yield the errors in the parts of a value that is known to be invalid."""
         try:
             parts = list(self._split(form, message))
-        except (ValueError, RecursionError):  # It is no container of the annotated kind.
+        except ValueError, RecursionError:  # It is no container of the annotated kind.
             return
         for key, part, value in parts:
             self._bytes_left -= len(value) + _PART_BYTES

@@ -275,6 +275,6 @@ def _is_json(value: object) -> bool:
     """Return False for a default or a limit with NaN or infinity."""
     try:
         json.dumps(value, allow_nan=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return not (isinstance(value, list) and None in value)  # Pydantic writes null for them

@@ -25,7 +25,7 @@ from functools import cache
 from importlib.util import find_spec
 from operator import methodcaller
 from types import GenericAlias, NoneType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 import msgpack
@@ -37,11 +37,11 @@ from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.problems import unsendable
 from libevrpc.errors import with_article
 
-Value: TypeAlias = Any
+type Value = Any
 """An object of the program: an argument, a result, or a part of one."""
-Plain: TypeAlias = Any
+type Plain = Any
 """A part of a message in the types of JSON or msgpack: dicts, lists and scalars."""
-FieldInfo: TypeAlias = Any
+type FieldInfo = Any
 """Pydantic's description of a field. Its class cannot be named without importing Pydantic."""
 
 BYTES: Final = (bytes, bytearray, memoryview)
@@ -84,8 +84,8 @@ def is_pydantic_class(kind: Hint) -> bool:
 
 
 def pydantic_fields(kind: Hint) -> dict[str, FieldInfo]:
-    """Return the fields of a class of Pydantic. Before 2.10, a model has only `model_fields`."""
-    return getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
+    """Return the fields of a class of Pydantic."""
+    return getattr(kind, "__pydantic_fields__", {})
 
 
 def is_field_info(value: object) -> bool:
@@ -197,7 +197,7 @@ def _iterates_whole(value: Value) -> bool:
     if hasattr(value, "__getitem__") and len(value):
         try:
             value[0]
-        except (LookupError, TypeError):  # it has values under the keys that it yields
+        except LookupError, TypeError:  # it has values under the keys that it yields
             return False
     # A page of results, for example, may hold its items in one attribute, but no total beside them.
     attributes = getattr(value, "__dict__", {}).items()

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
 from libevrpc.errors import UsageError
 
-_Own = TypeVar("_Own")
 _FIXED_MODULES = ("builtins", "datetime", "decimal", "uuid")
 """Every service of a process relies on the forms of the types in these modules."""
 
@@ -40,8 +39,8 @@ class Conversion(NamedTuple):
 REGISTERED: dict[type, Conversion] = {}
 
 
-def register_type(
-    kind: type[_Own], *, sent_as: Any, encode: Callable[[_Own], Any], decode: Callable[[Any], _Own]
+def register_type[Own](
+    kind: type[Own], *, sent_as: Any, encode: Callable[[Own], Any], decode: Callable[[Any], Own]
 ) -> None:
     """Let typed services carry a class of your own; see docs/reference/types.md.
 

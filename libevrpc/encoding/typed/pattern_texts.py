@@ -41,6 +41,6 @@ def text_matching(pattern: str, length: int, length_max: int) -> str:
 
     try:
         parsed = _parser.parse(pattern)
-    except (re.error, OverflowError, Warning):  # Pydantic has the syntax of Rust.
+    except re.error, OverflowError, Warning:  # Pydantic has the syntax of Rust.
         return "a"  # It suits most patterns that Python cannot read, such as \p{L}+.
     return spell(parsed, bisect_left(range(length), length, key=lambda n: len(spell(parsed, n))))

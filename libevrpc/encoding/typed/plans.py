@@ -22,7 +22,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -54,7 +54,6 @@ _OF_PLAIN_CLASSES = Comparison(validated=False, in_models=False)
 """The writer of a model compares that model itself."""
 _pack = msgspec.msgpack.Encoder().encode
 _subclasses_of = type.__subclasses__
-_Made = TypeVar("_Made")
 
 
 class Plan(Protocol):
@@ -157,9 +156,9 @@ class GeneralPlan:
         return self.results.validated(written, how.is_json)
 
 
-def _write(
-    form: Form, value: Value, how: Writing, finish: Callable[[Value, Writing], _Made]
-) -> _Made:
+def _write[Made](
+    form: Form, value: Value, how: Writing, finish: Callable[[Value, Writing], Made]
+) -> Made:
     """Let a form write a value unless that is needless, and pass the outcome to msgspec."""
     try:
         is_ready = form.is_always_ready or form.are_ready([value])
@@ -168,7 +167,7 @@ def _write(
     if is_ready:
         try:
             return finish(value, how)
-        except (UnfitError, RecursionError):  # the form converts, omits or names that part
+        except UnfitError, RecursionError:  # the form converts, omits or names that part
             pass
     return finish(form.write(value, how), how)
 
@@ -304,7 +303,7 @@ class PostInitPlan:
             return False
         try:
             return self.plan.to_message(value, Writing(Purpose.RESULT, is_json)) == message
-        except (UnfitError, RecursionError):
+        except UnfitError, RecursionError:
             return False
 
     def write_argument(self, value: Value, how: Writing) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 REFUSALS: Final = (ValueError, TypeError, AssertionError)
 """The exceptions with which a program's own validation refuses a value."""
@@ -16,7 +16,6 @@ _MISSING = re.compile(r"Object missing required field `(.*)`")
 """These two match msgspec's texts. Its errors have no attribute for the path."""
 _KEY_CHARACTERS_MAX = 100
 """The key of a map comes from the peer, and may be of any length."""
-_Made = TypeVar("_Made")
 
 
 class UnfitError(ValueError):
@@ -89,7 +88,7 @@ def unfit_for(error: Exception) -> UnfitError:
     return UnfitError(problem.replace("got `ext`", "got `datetime`"), path)
 
 
-def at(key: object, function: Callable[..., _Made], *arguments: object) -> _Made:
+def at[Made](key: object, function: Callable[..., Made], *arguments: object) -> Made:
     """Call a function for one part of a value, and add that part's key to the path of its error."""
     try:
         return function(*arguments)
@@ -97,9 +96,9 @@ def at(key: object, function: Callable[..., _Made], *arguments: object) -> _Made
         raise error.within(key) from None
 
 
-def each_item(
-    function: Callable[..., _Made], items: Iterable[object], *arguments: object
-) -> list[_Made]:
+def each_item[Made](
+    function: Callable[..., Made], items: Iterable[object], *arguments: object
+) -> list[Made]:
     """Return what a function makes of each item, and add the index to the path of its error."""
     made = []
     try:

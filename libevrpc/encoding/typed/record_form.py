@@ -163,7 +163,7 @@ class RecordForm(Form):
             for field, form in self._unready_fields:
                 if not form.are_ready(list(map(attrgetter(field.name), values))):
                     return False
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             return False
         return not self.needs_writing
 

@@ -437,7 +437,7 @@ def _with_self(hint: Hint, owner: Hint) -> Hint:
         return owner
     origin: Hint = get_origin(hint)
     arguments = tuple(_with_self(each, owner) for each in get_args(hint))
-    if all(map(is_, arguments, get_args(hint))) or origin is Callable:
+    if all(map(is_, arguments, get_args(hint), strict=False)) or origin is Callable:
         return hint
     if origin in UNIONS:
         return union_of(arguments)

@@ -73,7 +73,7 @@ def are_arrays_equal(one: Value, other: Value, allows_rounding: bool) -> bool:
             return False
         # NaN and NaT differ from themselves.
         differs = (one != other) & ((one == one) | (other == other))
-    except (TypeError, ValueError, RuntimeError):  # such as a tensor on a GPU
+    except TypeError, ValueError, RuntimeError:  # such as a tensor on a GPU
         return True
     if not differs.any():
         return True

@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.msgpack import Ext
@@ -31,7 +31,6 @@ MSGPACK: Final = int(ContentType.MSGPACK)
 JSON: Final = int(ContentType.JSON)
 WRITE_ERRORS: Final = (TypeError, ValueError, OverflowError, AttributeError, msgspec.EncodeError)
 """What msgspec and json raise for a value; msgspec's ValidationError is a ValueError."""
-_Made = TypeVar("_Made")
 
 
 class Purpose(enum.IntEnum):
@@ -243,7 +242,7 @@ def _msgpack_of(value: Value) -> bytes:
     return _pack(_for_msgpack(value))
 
 
-def _located(write: Callable[[Value], _Made], value: Value) -> _Made:
+def _located[Made](write: Callable[[Value], Made], value: Value) -> Made:
     """Return what a library's function writes. Its errors have no path, so search for the part."""
     try:
         return write(value)

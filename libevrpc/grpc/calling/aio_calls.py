@@ -315,7 +315,7 @@ def _wake(loop: AsyncioLoop, woken: asyncio.Future[None], _: object = None) -> N
 async def _send(exchange: Exchange, requests: Requests) -> None:
     """Send the program's requests. An error of their iterator cancels the call, as with grpcio."""
 
-    async def guarded() -> AsyncGenerator[Any, None]:
+    async def guarded() -> AsyncGenerator[Any]:
         try:
             if isinstance(requests, AsyncIterable):
                 async for request in requests:

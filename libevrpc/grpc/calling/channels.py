@@ -179,7 +179,7 @@ def _requests(source: Iterable[Any] | Iterator[Any]) -> Iterator[Any]:
         step = getattr(source, "__next__", None) or iter(source).__next__
         while True:
             yield step()
-    except (StopIteration, GeneratorExit):
+    except StopIteration, GeneratorExit:
         return
     except BaseException as exc:
         log.exception("iterator of a call's requests failed")

@@ -318,7 +318,7 @@ def _wait_elsewhere(calls: CallOptions, wait: Callable[[], object]) -> None:
             return
     try:
         threading.Thread(target=wait, name="libevrpc-handlers", daemon=False).start()
-    except RuntimeError:  # Python 3.12 starts no thread while it exits.
+    except RuntimeError:  # The system has no thread left, or Python is about to exit.
         wait()
 
 

@@ -132,6 +132,5 @@ def _is_plain(pool: Executor | None) -> bool:
     """Return True for a pool whose threads a handler cannot tell from as many workers."""
     if type(pool) is not ThreadPoolExecutor:
         return False
-    if (make_context := getattr(pool, "_create_worker_context", None)) is not None:  # Python 3.14
-        return getattr(make_context(), "initializer", True) is None
-    return getattr(pool, "_initializer", True) is None
+    make_context = getattr(pool, "_create_worker_context", object)
+    return getattr(make_context(), "initializer", True) is None

@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Final, TypeVar
+from typing import Final
 
 from libevrpc.encoding.buffers import MessageBuffer
 from libevrpc.protocols.events import MessageLimits
@@ -48,10 +48,7 @@ class FlowCall(Http2Stream):
     buffer: MessageBuffer | None = None
 
 
-FlowT = TypeVar("FlowT", bound=FlowCall)
-
-
-class GrpcFlow(Http2Engine[FlowT]):
+class GrpcFlow[FlowT: FlowCall](Http2Engine[FlowT]):
     """Opens the windows of one gRPC connection; see `Http2Engine`.
 
     Attributes:

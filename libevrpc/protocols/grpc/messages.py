@@ -6,7 +6,6 @@ import struct
 from abc import abstractmethod
 from collections.abc import Mapping
 from io import BytesIO
-from typing import TypeVar
 
 from libevrpc.encoding.buffers import MessageBuffer, new_buffer, place_in
 from libevrpc.encoding.compress import CompressType, compress, decompress
@@ -81,10 +80,7 @@ class GrpcCall(FlowCall):
     message: bytes | None = None
 
 
-CallT = TypeVar("CallT", bound=GrpcCall)
-
-
-class GrpcEngine(GrpcFlow[CallT]):
+class GrpcEngine[CallT: GrpcCall](GrpcFlow[CallT]):
     """Reads and writes the messages of one gRPC connection; see `GrpcFlow`.
 
     Attributes:

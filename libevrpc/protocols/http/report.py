@@ -139,7 +139,7 @@ def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpRep
         cells = [table.columns.split(), *(list(map(_cell, row)) for row in rows)]
         widths = [min(PADDED_MAX, max(map(len, column))) for column in zip(*cells, strict=True)]
         lines += ["", f"[{table.name}] {one_line(table.note)}".rstrip()]
-        lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
+        lines += ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in cells]
     return HttpReply.text(200, "\n".join([*lines, ""]), *PAGE_HEADERS)
 
 

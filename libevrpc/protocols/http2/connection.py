@@ -35,7 +35,7 @@ from libevrpc.protocols.http2.frames import (
     frame,
 )
 from libevrpc.protocols.http2.hpack import EMPTY_TABLE, TABLE_BYTES, Field, HeaderDecoder
-from libevrpc.protocols.http2.sending import Http2Sender, StreamT
+from libevrpc.protocols.http2.sending import Http2Sender, Http2Stream
 
 FRAME_BYTES_MAX: Final = 4 * 2**20
 WINDOW_BYTES: Final = 256 * 1024
@@ -55,7 +55,7 @@ _TIMED_SETTINGS_MAX: Final = 16
 _SIZES: Final = {frames.RST_STREAM: 4, frames.PING: 8, WINDOW_UPDATE: 4}
 
 
-class Http2Engine(Http2Sender[StreamT]):
+class Http2Engine[StreamT: Http2Stream](Http2Sender[StreamT]):
     """One connection, at either end; see `Engine`.
 
     Args:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections import OrderedDict, deque
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from libevrpc.native import accelerated
 from libevrpc.net.pieces import Frame, Part, Pieces, frame_of, move_parts
@@ -60,10 +60,7 @@ class Http2Stream:
     body_bytes_left: int | None = None
 
 
-StreamT = TypeVar("StreamT", bound=Http2Stream)
-
-
-class Http2Sender(Engine, Generic[StreamT]):
+class Http2Sender[StreamT: Http2Stream](Engine):
     """Writes the frames of one connection; see `Engine`.
 
     Attributes:
@@ -78,7 +75,7 @@ class Http2Sender(Engine, Generic[StreamT]):
         blocked_streams: the streams that wait for their own window.
     """
 
-    # Python 3.11 is slow to find the attributes and methods of an object with over 30 in its dict.
+    # Python is slower to find the attributes and methods of an object with over 30 in its dict.
     __slots__ = (
         "__weakref__",
         "block_start",

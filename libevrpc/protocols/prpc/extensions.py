@@ -150,7 +150,7 @@ def read_late(text: str) -> LateCalls | None:
     try:
         drain_ms, *correlation_ids = map(int, text.split())
         return LateCalls(tuple(correlation_ids), drain_ms / 1000.0)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

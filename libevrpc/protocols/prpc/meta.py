@@ -113,7 +113,7 @@ class _SmallMessage:
     def FromString(cls, data: bytes) -> object:  # noqa: N802
         try:
             return cls().read(data)
-        except (_UnusualError, IndexError, struct_error):
+        except _UnusualError, IndexError, struct_error:
             return cls.original.FromString(data)
 
     @classmethod

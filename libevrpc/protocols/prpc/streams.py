@@ -13,7 +13,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.protocols.engine import STREAM_UNSENT_BYTES
@@ -126,10 +126,7 @@ class StreamState:
         return max(0, self.sent - self.confirmed)
 
 
-StateT = TypeVar("StateT", bound=StreamState)
-
-
-class PrpcEngine(PrpcSender, Generic[StateT]):
+class PrpcEngine[StateT: StreamState](PrpcSender):
     """What both ends of PRPC have in common: the decoder, and the streams.
 
     Args:

@@ -235,7 +235,7 @@ class ConsulWatchSession(ConnectionlessSession):
         link.require_success(answer)
         try:
             found, index = json.loads(answer.body), int(answer.headers["x-consul-index"])
-        except (KeyError, ValueError, RecursionError):
+        except KeyError, ValueError, RecursionError:
             found, index = None, 0
         if not isinstance(found, kind):
             raise RegistryError(f"{link.address}: its answer to {path} is not one of Consul")

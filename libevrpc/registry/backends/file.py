@@ -236,7 +236,7 @@ def services_of(encoded: bytes) -> set[str]:
         found = json.loads(encoded)
         servers = found["servers"] if isinstance(found, dict) else found
         announced = [announcement_of(each) for each in servers if isinstance(each, dict)]
-    except (ValueError, KeyError, TypeError, RecursionError, RegistryError):
+    except ValueError, KeyError, TypeError, RecursionError, RegistryError:
         return set()
     return {service for each in announced for service in each.services}
 

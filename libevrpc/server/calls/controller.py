@@ -48,7 +48,7 @@ class Controlled(Protocol):
 
 
 class _Done:
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         yield from ()
 
 

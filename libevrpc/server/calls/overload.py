@@ -16,11 +16,9 @@ from enum import Enum, auto
 from math import ceil, inf
 from operator import mul
 from statistics import median_low
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from libevrpc.server.calls.limiter import Limiter
-
-AnyJob = TypeVar("AnyJob")
 
 SIMILAR = 1.25
 """Time-outs within this factor count as equal. A retry has a little less time than a first try."""
@@ -98,7 +96,7 @@ class RunTimes:
         if self._mean_s is None:
             runs_s = sorted(self._runs_s)[:-1] or list(self._runs_s)
             sum_s = sum(runs_s)
-            self._costly_s = sum(map(mul, runs_s, runs_s)) / sum_s if sum_s else 0.0
+            self._costly_s = sum(map(mul, runs_s, runs_s, strict=False)) / sum_s if sum_s else 0.0
             self._gap_s = (sum(self._gaps_s) - max(self._gaps_s)) / len(runs_s)
             self._mean_s = sum_s / len(runs_s)
         return self._mean_s
@@ -188,7 +186,7 @@ class MethodQueue:
 
 
 @dataclass(slots=True, eq=False)
-class Ticket(Generic[AnyJob]):
+class Ticket[AnyJob]:
     """The place of a job in a queue.
 
     Attributes:
@@ -213,7 +211,7 @@ class Ticket(Generic[AnyJob]):
         return now_s - self.arrived_s >= LONG_WAIT * (self.deadline_s - self.arrived_s)
 
 
-class CallQueue(Generic[AnyJob]):
+class CallQueue[AnyJob]:
     """The jobs that wait for workers, or for the batches of one method.
 
     It drops nothing before waiting has made a call miss its deadline, and forgets that miss when a

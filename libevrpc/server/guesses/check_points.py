@@ -92,7 +92,7 @@ def _only_processes_response(code: CodeType) -> bool:
     parameters = set(code.co_varnames[: code.co_argcount])
     for each, following in pairwise(_after_yield(code)):
         if "LOAD_FAST" in each.opname or each.opname == "LOAD_DEREF":
-            # Since Python 3.13, one instruction may load two variables.
+            # One instruction may load two variables.
             names = list(each.argval) if isinstance(each.argval, tuple) else [each.argval]
             if following.opname in _READS | _WRITES and following.argval != "response":
                 names.pop()

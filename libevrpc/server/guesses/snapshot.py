@@ -72,7 +72,7 @@ class Snapshot:
         try:
             if self._read_layout() != self._layout:
                 return True
-            if not all(map(is_, self._read_parts(), self._parts)):
+            if not all(map(is_, self._read_parts(), self._parts, strict=False)):
                 return True
         except RuntimeError:  # Without the GIL, another thread can resize a part while it is read.
             return True

@@ -64,7 +64,7 @@ class Jobs:
                 self._threads += 1
 
     def run_if_threadless(self) -> None:
-        """Run the waiting jobs here if there is no thread, as in exit functions of Python 3.12."""
+        """Run the waiting jobs here if no thread could be started."""
         while True:
             with self._changed:
                 if self._threads or not self._jobs:

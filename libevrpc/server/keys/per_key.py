@@ -6,7 +6,7 @@ import contextlib
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from threading import get_ident
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, overload
 
 from libevrpc.call.scope import current_scope
 from libevrpc.encoding.hints import signature_of
@@ -15,16 +15,13 @@ from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.keys.values import UNOWNED, Entry, Slots, Values
 
-Key = TypeVar("Key")
-Value = TypeVar("Value")
-
 _OUTSIDE = (
     "hold() works only within a call, in the thread or task of its handler; in a test, call the"
     " service through libevrpc.testing.serve"
 )
 
 
-class PerKey(Generic[Key, Value]):
+class PerKey[Key, Value]:
     """Keeps a value for each key of a service, at the one server that owns the key.
 
     Make it in the constructor of a service that declares its key, and use `hold` in the handlers.
@@ -106,7 +103,7 @@ class PerKey(Generic[Key, Value]):
         return slots.values[self]
 
 
-class Hold(Generic[Value]):
+class Hold[Value]:
     """One use of a value by one call. It is a `Holder` of `values.py`."""
 
     __slots__ = (

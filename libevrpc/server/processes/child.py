@@ -27,7 +27,6 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, RpcError, StatusCode
 from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
 from libevrpc.net.allocator import owning_process
-from libevrpc.net.inbox import Inbox
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.exporters import flush_providers
 from libevrpc.observe.failures import get_logger
@@ -119,7 +118,7 @@ class Parent:
         self._sock = sock
         self._lock = threading.Lock()
         self._numbers = itertools.count()
-        self.answers: dict[int, Inbox[tuple[int, Any]]] = {}
+        self.answers: dict[int, queue.SimpleQueue[tuple[int, Any]]] = {}
         self.counters: dict[str, float] = {}
         self.is_current = False
         self.takes_filter = False
@@ -160,7 +159,7 @@ class Parent:
 
     def _ask(self, timeout_s: float, question: str, *arguments: object) -> Any:
         number = next(self._numbers)
-        self.answers[number] = Inbox()
+        self.answers[number] = queue.SimpleQueue()
         try:
             self.send(question, number, *arguments)
             code, answer = self.answers[number].get(timeout=timeout_s)

@@ -135,7 +135,7 @@ def _layer(file: object) -> int:
         return 4
     raw = getattr(file, "raw", file)
     if isinstance(raw, io.RawIOBase) and type(raw).__module__ == "gzip":
-        return 3  # From Python 3.12 on, a `GzipFile` has such a buffer, and closes it itself.
+        return 3  # A `GzipFile` has such a buffer, and closes it itself.
     if isinstance(file, _BUFFERS) and type(raw) is io.FileIO:
         return 3
     return 1 if isinstance(file, _BUFFERS) or type(file).__module__ == "zipfile" else 2

@@ -59,7 +59,7 @@ def fork_quietly() -> int:
     """Call `os.fork` without its warning about other threads, which the caller has checked."""
     flush_output()  # or both processes would write what is buffered
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # from Python 3.12 on
+        warnings.simplefilter("ignore", DeprecationWarning)
         return os.fork()
 
 

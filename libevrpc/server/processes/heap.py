@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 _FROZEN_BY_PYTHON_MAX = 2000
-"""Python 3.12 counts some hundred objects as frozen from its start. An interpreter that has
+"""Python may count some hundred objects as frozen from its start. An interpreter that has
 imported libevrpc has more than this many, so `gc.freeze` exceeds it."""
 
 

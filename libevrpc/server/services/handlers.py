@@ -136,7 +136,7 @@ def has_no_body(function: Function) -> bool:
     try:  # `return None` compiles to the same instructions as `...`
         lines = iter(inspect.getsourcelines(function)[0])
         return all(each.string != "return" for each in tokenize.generate_tokens(lines.__next__))
-    except (OSError, SyntaxError, tokenize.TokenError):  # the source is absent, or has changed
+    except OSError, SyntaxError, tokenize.TokenError:  # the source is absent, or has changed
         return True
 
 
@@ -148,7 +148,7 @@ def with_controller(handler: Function, method: MethodDescriptor) -> tuple[Functi
     """
     try:
         signature = _effective_signature(handler)
-    except (TypeError, ValueError):  # a builtin that hides its signature
+    except TypeError, ValueError:  # a builtin that hides its signature
         return handler, False
     positional = _positional(signature)
     if sum(p.default is p.empty for p in positional) > 2 or not (positional or _is_open(signature)):

@@ -7,7 +7,7 @@ import logging
 import sys
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
@@ -52,7 +52,6 @@ from libevrpc.server.services.offers import ObjectOffer
 
 log = logging.getLogger(__name__)
 
-_Handler = TypeVar("_Handler", bound=Callable[..., Any])
 _OF_BASES: WeakSet[Callable[..., Any]] = WeakSet()
 """The methods that `service_base` has made."""
 _USUAL_JSON = JsonRules()
@@ -123,7 +122,7 @@ def _doc_of(handler: Callable[..., Any], method: MethodDescriptor) -> str:
 
     Descriptors have no comments, but generated base classes have them as their docstrings.
     """
-    # A `partial` has only the docstring of its class. From Python 3.14 on, it counts as a routine.
+    # A `partial` has only the docstring of its class. It counts as a routine.
     if isinstance(handler, partial) or not inspect.isroutine(handler):
         return ""
     doc = inspect.getdoc(handler) or ""
@@ -308,7 +307,7 @@ def _object_handler(function: Callable[..., Any], label: str) -> tuple[Callable[
     """
     try:
         signature = signature_of(function)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UsageError(
             f"the parameters of {label} cannot be read: write a method that calls it"
         ) from None
@@ -362,7 +361,7 @@ def shown_signature(function: Callable[..., Any]) -> str:
     """Return the signature for callers: without the controller, annotations without quotes."""
     try:
         signature = inspect.signature(function, eval_str=True)  # noqa: TID251 - has a fallback
-    except (NameError, AttributeError, TypeError, SyntaxError):  # imported for a type checker only
+    except NameError, AttributeError, TypeError, SyntaxError:  # imported for a type checker only
         signature = signature_of(function)
     parameters = [p for p in signature.parameters.values() if p.name != "controller"]
     if is_batched(function):  # callers see the types of one item
@@ -456,7 +455,7 @@ def _arguments_decoder(
 # -- both ------------------------------------------------------------------------------------
 
 
-def inline(function: _Handler) -> _Handler:
+def inline[Handler: Callable[..., Any]](function: Handler) -> Handler:
     """Declare a handler inline: it runs on the loop thread and must not block.
 
     This saves two thread switches per call. Use it only for handlers that finish within a fraction

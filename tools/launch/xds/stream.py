@@ -87,7 +87,7 @@ class AdsStream:
             self._windows = [each - size for each in self._windows]
             try:
                 self.sock.sendall(frame(frames.DATA, 0, 1, bytes(data[:size])))
-            except (ConnectionError, ssl.SSLError):
+            except ConnectionError, ssl.SSLError:
                 raise StreamEndedError("closed") from None
             data = data[size:]
 
@@ -123,7 +123,7 @@ class AdsStream:
             raise StreamEndedError(self._ended)
         try:
             self.take(self.sock.recv(1 << 16))
-        except (ConnectionError, ssl.SSLError):
+        except ConnectionError, ssl.SSLError:
             self.take(b"")
 
     def take(self, data: bytes) -> None:

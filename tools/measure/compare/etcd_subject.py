@@ -15,7 +15,6 @@ import grpc
 from launch.etcd import EtcdCluster, EtcdProfile
 from launch.process import ServiceError
 
-from libevrpc.net.inbox import Inbox
 from measure.compare.etcd_wire import EtcdApi, message
 from measure.compare.subject import VALUE_BYTES, Ended, FirstWrite, Subject, Watcher, pipelined
 
@@ -77,7 +76,7 @@ class EtcdSubject(Subject):
         A put that went to the dead leader is answered late or never, so a new one goes
         out each AGAIN_S.
         """
-        done: Inbox[int] = Inbox()
+        done: queue.SimpleQueue[int] = queue.SimpleQueue()
         key = f"first-{next(self._numbers)}".encode()
         until_s = time.monotonic() + within_s
         waiting: list[Any] = []
@@ -166,7 +165,7 @@ class EtcdSubject(Subject):
         return pipelined(count, begin)
 
 
-def _teller(done: Inbox[int], node: int) -> Callable[[Any], None]:
+def _teller(done: queue.SimpleQueue[int], node: int) -> Callable[[Any], None]:
     """Return a callback that records which node has answered."""
 
     def record(future: Any) -> None:
@@ -189,5 +188,5 @@ def _follow(answers: Any, watcher: Watcher) -> None:
             for event in answer.events:
                 name = event.kv.key.removeprefix(PREFIX).decode()
                 watcher.changed(name, present=event.type == 0)
-    except (grpc.RpcError, ValueError):  # the channel was closed
+    except grpc.RpcError, ValueError:  # the channel was closed
         return

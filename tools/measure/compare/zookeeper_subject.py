@@ -86,7 +86,7 @@ class ZooKeeperSubject(Subject):
                     if client.get_async(path).get(timeout=within_s)[0] == VALUE:
                         moments.append(time.monotonic())
                         done.set()
-                except (KazooException, KazooTimeoutError):
+                except KazooException, KazooTimeoutError:
                     done.wait(PAUSE_S)
 
         threads = [threading.Thread(target=write, args=(each,), daemon=True) for each in nodes]

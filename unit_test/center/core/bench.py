@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from center.core.events import (
     Action,
@@ -34,7 +34,6 @@ from libevrpc.cluster.clustermap import ClusterMap
 from unit_test.center.core.pump import PlainPlanner, voters_of
 
 DIGEST = "d1gest"
-Kind = TypeVar("Kind")
 
 
 def map_record(epoch: int, version: int) -> MapRecord:
@@ -124,7 +123,7 @@ def confirmation(epoch: int, **more: Any) -> Confirmation:
     return replace(Confirmation(epoch, False, (3, 5), "c", DIGEST), **more)
 
 
-def sent(actions: list[Action], kind: type[Kind], to: int | None = None) -> list[Kind]:
+def sent[Kind](actions: list[Action], kind: type[Kind], to: int | None = None) -> list[Kind]:
     return [
         each.message
         for each in actions

@@ -116,7 +116,7 @@ class Fleet:
 
 
 def moved(before, after):
-    return sum(map(str.__ne__, before, after))
+    return sum(map(str.__ne__, before, after, strict=False))
 
 
 @pytest.mark.slow

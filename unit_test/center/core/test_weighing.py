@@ -91,7 +91,7 @@ class Service:
                 self.usage[name] = each.usage(calls, 1 + self.now_s / 1e9)
             self.plan()
             if (after := self.owners()) != before:
-                self.moved += sum(map(str.__ne__, before, after)) / len(before)
+                self.moved += sum(map(str.__ne__, before, after, strict=False)) / len(before)
         return [each.weight for each in self.map.servers]
 
     def owners(self):

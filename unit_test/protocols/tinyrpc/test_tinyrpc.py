@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import re
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -33,8 +32,8 @@ from libevrpc.protocols.tinyrpc.codec import (
 LIMIT = 100_000
 EACH = pytest.mark.parametrize("codec", CODECS)
 FOLDER = Path(__file__).resolve().parents[2] / "support" / "golden" / "tinyrpc"
-# From Python 3.14 on, the decoder of JSON can read as many levels as fit into a header.
-TOO_DEEP = "values are nested too deeply" if sys.version_info < (3, 14) else "]] is no Header"
+# The decoder of JSON can read as many levels as fit into a header.
+TOO_DEEP = "]] is no Header"
 
 
 @dataclass

@@ -10,7 +10,6 @@ import struct
 import subprocess
 import sys
 import threading
-import time
 from functools import partial
 from unittest.mock import Mock, patch
 
@@ -284,17 +283,6 @@ def test_the_clock_of_leases_goes_forward(system):
     before_s = system.boottime_s()
     threading.Event().wait(0.05)
     assert 0.02 < system.boottime_s() - before_s < WAIT_S
-
-
-def test_the_clock_of_calls_is_fine_and_agrees_with_that_of_programs(system):
-    clock, steps_s = system.monotonic_clock(), []
-    for _ in range(50):
-        before_s = clock()
-        while (now_s := clock()) == before_s:
-            pass
-        steps_s.append(now_s - before_s)
-    assert min(steps_s) < 0.0005
-    assert time.monotonic() - 0.05 < clock() < time.monotonic() + 0.05
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="for Windows")

@@ -123,7 +123,7 @@ class Adapter:
             return self.schema.read(quick_json(msgspec.msgpack.decode(message)))
         try:
             text = quick_json(load_json_types(message))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             text = _as_json(msgspec.msgpack.decode(message))
         return self.schema.read(text)
 
@@ -156,7 +156,7 @@ class Adapter:
                 data = load_json_types(message, object_pairs_hook=marks.map_of)
                 marks.drop_defaults(data, self.schema.place)
                 text = quick_json(data)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 marks = Marks()
                 data = msgpack.unpackb(
                     message, object_pairs_hook=marks.map_of, strict_map_key=False
@@ -223,5 +223,5 @@ def write_scalar(value: Value, how: Writing) -> Written | None:
         return Written(writer.write(value, ANYWHERE))
     try:
         return Written(dump_scalar(value))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None

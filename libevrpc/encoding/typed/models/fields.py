@@ -181,7 +181,7 @@ class FieldWriter:
         try:
             scalar = in_whole_minutes(value) if kind in TIMES else value
             return dump_scalar(scalar, bytes_mode=config.get("val_json_bytes", "utf8"))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return self.write(_simplest(value), place, config)
 
     def _without_defaults(self, items: list[Value], place: Place, config: Config) -> Plain:
@@ -476,7 +476,7 @@ class _Model:
             if record.is_root_model:
                 return {"root": self._schema.dump(self._value)}
             data = self._schema.dump(self._value, include=names)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return {}
         found = {}
         for name in names:
@@ -573,7 +573,7 @@ class _Model:
         for way, omitted in ways:
             try:
                 written = way()
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 continue
             wrong, _ = self._wrong_fields(written)
             if wrong:

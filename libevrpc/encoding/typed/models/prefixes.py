@@ -52,7 +52,7 @@ def without_defaults(message: bytes, schema: Schema) -> bytes:
     """Return a message without the prefixes that hold nothing but defaults of the schema."""
     try:
         return _Cutter(schema).cut([message], schema.place, _LEVELS_MAX)[0]
-    except (ValueError, TypeError, LookupError, OverflowError):  # the reader reports any fault
+    except ValueError, TypeError, LookupError, OverflowError:  # the reader reports any fault
         return message
 
 
@@ -131,7 +131,7 @@ def _examined(own: re.Match[bytes], end: int, droppable: _Droppable) -> tuple[by
     try:
         first, *entries = decode(own.string[own.end("key") : end])[MARK_KEY]
         defaults = list(filter(None, map(droppable.__getitem__, reversed(entries))))
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return None
     if first != MAY_DROP or sum(map(len, defaults)) > len(own.string):
         return None

@@ -110,7 +110,7 @@ class ResultWriter:
         dump = self._schema.dump_strictly if strictly else self._schema.dump
         try:
             return dump(value, round_trip=round_trip)
-        except (WrongTypeError, MemoryError):
+        except WrongTypeError, MemoryError:
             raise
         except Exception as exc:
             raise failed_field(value, exc) from exc

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cached_property, lru_cache
 from itertools import chain
-from typing import Any, Final
+from typing import Any
 
 import pydantic
 import pydantic_core
@@ -23,10 +23,6 @@ from libevrpc.encoding.typed.records import KEPT_MAX, Record, record_of, records
 Node = dict[str, Any]
 """One part of a core schema, by which Pydantic describes a type to its compiled code."""
 
-RELEASE: Final = tuple(map(int, pydantic.VERSION.split(".")[:2]))
-"""Pydantic is the program's dependency, not ours. Releases from 2.7 on are supported. Earlier ones
-are not refused, since programs may run with them."""
-_BY_NAME: dict[str, Any] = {"by_name": True} if RELEASE >= (2, 11) else {}
 _WRONG_TYPE = ("Pydantic serializer warnings", "Unable to serialize unknown type")
 """The texts with which its serializer reports a value of another type; they have no class."""
 _ERRORS_READ_MAX = 1000
@@ -59,8 +55,6 @@ to_json = json.JSONEncoder(check_circular=False, separators=(",", ":")).encode
 
 def quick_json(data: Plain) -> str | bytes:
     """Do `to_json` in a quarter of the time. It would turn bytes into text, so pass it none."""
-    if RELEASE < (2, 7):  # it would turn infinity into null
-        return to_json(data)
     return pydantic_core.to_json(data, inf_nan_mode="constants")
 
 
@@ -102,8 +96,7 @@ class Schema:
         self.hint = hint
         self.place = place_of(hint)
         self.adapter: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(hint)
-        if RELEASE >= (2, 10):
-            self.adapter.rebuild()  # a model may defer its schema
+        self.adapter.rebuild()  # a model may defer its schema
 
     def read(self, text: str | bytes) -> Value:
         """Validate by the rules for JSON: a strict model takes a date as text only there."""
@@ -123,7 +116,7 @@ class Schema:
     def read_written(self, plain: Plain) -> Value:
         """Do `read` for a value that is about to be sent, as its receiver will."""
         text = to_json(plain)
-        # A receiver removes the marks first. Pydantic 2.6 to 2.9 would take one for a union's tag.
+        # A receiver removes the marks first.
         if MARK.decode() in text:
             text = to_json(json.loads(text))
         return self.read(text)
@@ -131,7 +124,7 @@ class Schema:
     def validate(self, value: Value) -> Value:
         """Validate a Python object, such as a row of an ORM, whose attributes have no aliases."""
         try:
-            return self._validator.validate_python(value, from_attributes=True, **_BY_NAME)
+            return self._validator.validate_python(value, from_attributes=True, by_name=True)
         except pydantic.ValidationError as exc:
             error = InvalidError(exc)
             if error.errors and exc.errors(include_url=False)[0]["input"] is None:
@@ -153,8 +146,6 @@ class Schema:
 
     def dump_strictly(self, value: Value, **options: Any) -> Plain:
         """Do `dump`, but raise WrongTypeError if a part may lack the type of its field."""
-        if RELEASE < (2, 7):  # it can only warn
-            raise WrongTypeError
         try:
             return self.dump(value, warnings="error", **options)
         except ValueError as exc:
@@ -262,7 +253,7 @@ class Schema:
             options = node | node.get("config", {})
             if node["type"] not in _ALIKE_NODES or any(map(options.get, _UNLIKE_OPTIONS)):
                 return False
-        return RELEASE >= (2, 11) and not self.has_validators  # a refusal would run them twice
+        return not self.has_validators  # a refusal would run them twice
 
     @cached_property
     def _validator(self) -> Any:
@@ -386,7 +377,7 @@ def schema_of_field(record: Record, name: str) -> Schema | None:
     """Return the schema of a field's annotation; None if it has none outside of its model."""
     try:
         return Schema(pydantic_fields(record.kind)[name].rebuild_annotation())
-    except (TypeError, NameError, pydantic.PydanticUserError):
+    except TypeError, NameError, pydantic.PydanticUserError:
         return None  # it needs the configuration of its model
 
 
@@ -433,5 +424,5 @@ def dump_scalar(value: Value, bytes_mode: Any = "utf8") -> Plain:
             raise
         try:
             return schema_of(type(value)).dump(value)
-        except (TypeError, NameError, pydantic.PydanticUserError):
+        except TypeError, NameError, pydantic.PydanticUserError:
             raise unknown from None

@@ -224,7 +224,7 @@ def _is_in(plain: Plain, error: ErrorDetails) -> bool:
     while steps and isinstance(plain, dict | list):
         try:
             plain = plain[steps.pop(0)]
-        except (LookupError, TypeError):  # the path also names the members of unions
+        except LookupError, TypeError:  # the path also names the members of unions
             if not steps:
                 return bool(error["type"] == "missing")
     return True

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import secrets
-import sys
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -47,8 +46,6 @@ _STORED_ONLY_S = 10.0
 _HURRY_S, _CHECK_S = 0.1, 0.4
 """A client that ends before its stored map is checked waits so long for the first center, and then
 so long for all of them."""
-STARTS_THREADS_AT_EXIT = not (3, 12) <= sys.version_info < (3, 12, 3)
-"""Those versions start none once the main thread has ended (CPython's gh-113964)."""
 _CENTERS_NAMED_MAX = 5
 """Most centers that one error text names."""
 
@@ -150,8 +147,7 @@ class CenterResolver(CenterThread):
         while threading.main_thread().is_alive():
             if self._checked.wait(_HURRY_S):
                 break
-        if STARTS_THREADS_AT_EXIT:
-            self._wait_for_check()
+        self._wait_for_check()
         self._flush()
 
     def _can_wait(self) -> bool:

@@ -5,6 +5,7 @@ The results arrive on the background loop and are put into a queue, which those 
 
 from __future__ import annotations
 
+import queue
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
@@ -21,7 +22,6 @@ from libevrpc.gen import center_pb2
 from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.net.dialer import DialOptions, Outcome, Secure, dial_in_background
-from libevrpc.net.inbox import Inbox
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.prpc.codec import encode_request
 
@@ -118,7 +118,7 @@ class CenterLink:
             timeouts: for new connections.
         """
         self._on_lost = on_lost
-        self.events: Inbox[Callable[[], object]] = Inbox()
+        self.events: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
         self._loop = acquire_loop()
         self._channels: dict[str, Channel] = {}
         self._options = ConnectionOptions(

@@ -9,7 +9,7 @@ import json
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import read_secrets
@@ -59,8 +59,6 @@ exceeded, internal, unavailable."""
 _TOKEN_EXPIRED = ("invalid auth token", "revision of auth store is old")
 """Texts for a token that expired, or is older than a restart or a change of the users; etcd does
 not always send `UNAUTHENTICATED` with them."""
-
-_Result = TypeVar("_Result")
 
 
 class RefusedError(RegistryError):
@@ -204,7 +202,7 @@ class EtcdGateway:
 
         return self._try_members(open_watch)
 
-    def _try_members(self, ask: Callable[[float], _Result]) -> _Result:
+    def _try_members[Result](self, ask: Callable[[float], Result]) -> Result:
         until_s = monotonic_s() + ASK_S
         self._interrupter.interrupted = False
         reasons: list[str] = []
@@ -233,7 +231,7 @@ class EtcdGateway:
     def _deadline_s(self, until_s: float) -> float:
         return min(until_s, monotonic_s() + self._member_s)
 
-    def _authenticated(self, ask: Callable[[float], _Result], until_s: float) -> _Result:
+    def _authenticated[Result](self, ask: Callable[[float], Result], until_s: float) -> Result:
         """Send a request with a token if one is needed; an expired token is replaced once."""
         self._log_in(until_s)
         try:

@@ -151,7 +151,7 @@ def _read_body(body: bytes) -> tuple[ListedServer, ...]:
             ListedServer(_string(each["server"]), _record(each.get("record")))
             for each in found["servers"]
         )
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         raise ProtocolError("its list cannot be read: no registry of ours wrote it") from None
 
 

@@ -7,7 +7,7 @@ import itertools
 import socket
 import threading
 from functools import lru_cache
-from typing import Self, TypeVar
+from typing import Self
 
 from google.protobuf.message import DecodeError
 
@@ -19,7 +19,6 @@ from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.protocols.lars import codec
 
-_Response = TypeVar("_Response", lars_pb2.GetHostResponse, lars_pb2.GetRouteResponse)
 _ERRORS = {
     codec.OVERLOADED: (StatusCode.RESOURCE_EXHAUSTED, "all hosts are overloaded"),
     codec.SYSTEM_ERROR: (
@@ -150,14 +149,14 @@ class LarsClient:
                 while idle:
                     idle.pop().close()
 
-    def _ask(
+    def _ask[Response: (lars_pb2.GetHostResponse, lars_pb2.GetRouteResponse)](
         self,
         index: int,
         message_id: int,
         body: bytes,
-        kind: type[_Response],
+        kind: type[Response],
         timeout_s: float | None,
-    ) -> _Response:
+    ) -> Response:
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         if not 0.0 < timeout_s <= SPAN_MAX_S:
             raise UsageError(f"timeout_s = {timeout_s}: must be above 0, at most a week")

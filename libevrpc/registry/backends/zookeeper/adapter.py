@@ -225,7 +225,7 @@ def _ipv4_address(address: str) -> bytes:
     try:
         endpoint = parse_endpoint(address)
         ipaddress.IPv4Address(endpoint.host)
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         raise RegistryError(
             f"layout mprpc cannot express {address}: its consumers need an IPv4 address; set"
             " advertise = a.b.c.d:port"
