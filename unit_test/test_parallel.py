@@ -136,7 +136,7 @@ def test_programs():
 """
 
 
-def test_coverage_leaves_programs_hypothesis_and_measured_memory_alone(tmp_path: Path) -> None:
+def test_coverage_leaves_programs_and_measured_memory_alone(tmp_path: Path) -> None:
     plugins = [f"unit_test.support.{name}" for name in ("memory", "parallel", "speed")]
     (tmp_path / "conftest.py").write_text(f"pytest_plugins = {plugins}\n")
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = untraced\nfilterwarnings = error\n")

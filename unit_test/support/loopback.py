@@ -22,8 +22,7 @@ def _guarded(connect: Callable[..., Any]) -> Callable[..., Any]:
 
     The product may survive the refusal: `no_dial_outside` fails the test. A thread in a network
     namespace that a test has made is free: all hosts there are the test's own. Sockets of libzmq
-    and of child processes are not seen. An audit hook (PEP 578) would see more, but it runs at
-    each `sys.settrace` too, and makes CPython 3.11 fail threads that coverage begins to trace.
+    and of child processes are not seen.
     """
 
     @functools.wraps(connect)

@@ -1,18 +1,11 @@
-"""Keep coverage tracing and garbage collection from slowing down code that is not under test.
-
-Tracing makes all Python code two to four times as slow, also code whose coverage is not measured.
-"""
+"""Keep coverage and garbage collection from slowing down code that is not under test."""
 
 from __future__ import annotations
 
-import functools
 import gc
 import os
-import sys
-import threading
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
 
 import coverage
 import pytest
@@ -21,27 +14,12 @@ from hypothesis import given, settings, strategies
 from unit_test.support.parallel import TRACED
 
 YOUNG_OBJECTS_MAX = 50_000
-"""New objects between two garbage collections; Python's default is 700 or 2000."""
-
-
-def with_tracer(trace: Any, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `function` so that it runs under the trace function `trace`."""
-
-    @functools.wraps(function)
-    def traced(*args: Any, **kwargs: Any) -> Any:
-        before = sys.gettrace()
-        sys.settrace(trace)
-        try:
-            return function(*args, **kwargs)
-        finally:
-            sys.settrace(before)
-
-    return traced
+"""New objects between two garbage collections; Python's default is 2000."""
 
 
 @contextmanager
 def coverage_paused() -> Iterator[None]:
-    """Pause a coverage that uses `sys.monitoring`, so that the same tests count on every Python."""
+    """Pause coverage, if it runs."""
     running = coverage.Coverage.current()
     with ExitStack() as stack:
         if running is not None:
@@ -94,33 +72,8 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Run a test without tracing if it has the mark `sim` or `untraced`, or measures memory."""
-    trace, of_threads = sys.gettrace(), threading.gettrace()
     is_marked = any(map(item.get_closest_marker, ("sim", "untraced")))
     if not is_marked and "memory_used" not in getattr(item, "fixturenames", ()):
         return (yield)
-    if trace is None:
-        with coverage_paused():
-            return (yield)
-    sys.settrace(None)
-    threading.settrace(None)  # type: ignore[arg-type]
-    try:
+    with coverage_paused():
         return (yield)
-    finally:
-        threading.settrace(of_threads)  # type: ignore[arg-type]
-        sys.settrace(trace)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
-    """Trace only the body of a property test, not Hypothesis while it generates examples."""
-    trace, handle = sys.gettrace(), getattr(pyfuncitem.obj, "hypothesis", None)
-    if trace is None or handle is None:
-        return (yield)
-    body = handle.inner_test
-    handle.inner_test = with_tracer(trace, body)
-    sys.settrace(None)
-    try:
-        return (yield)
-    finally:
-        sys.settrace(trace)
-        handle.inner_test = body
