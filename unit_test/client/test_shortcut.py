@@ -3,12 +3,14 @@
 A new option fails the first test until it is entered in one of the three tables.
 """
 
+import inspect
 import re
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+import libevrpc
 from libevrpc import ClientController
 from libevrpc.call.interception import Chain
 from libevrpc.client.method import object_method
@@ -71,7 +73,17 @@ def test_each_option_is_accounted_for(owners):
         for name in (*owner.__slots__, *getattr(owner, "__dict__", ()))
         if not name.startswith("_")
     }
-    assert found == {*NEED_ATTEMPTS, *listed(IN_C), *listed(NOT_FOR_A_FIRST_TRY)}
+    step = "enter the new attribute in one of the three tables of unit_test/client/test_shortcut.py"
+    assert found == {*NEED_ATTEMPTS, *listed(IN_C), *listed(NOT_FOR_A_FIRST_TRY)}, step
+
+
+def test_each_setting_of_a_call_is_read(owners):
+    code = "".join(path.read_text() for path in Path(libevrpc.__file__).parent.rglob("*.py"))
+    code = code.replace(inspect.getsource(CallSettings.__init__), "")
+    settings = owners["settings"]
+    names = {*getattr(settings, "__slots__", ()), *getattr(settings, "__dict__", ())}
+    unread = names - {*re.findall(r"\.(\w+)", code)} - {*IN_C["settings"].split()}
+    assert not unread, "no call reads this attribute of CallSettings; use it or remove it"
 
 
 def test_c_reads_the_options_that_are_left_to_it():

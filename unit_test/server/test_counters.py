@@ -1,5 +1,6 @@
 """Each step of adding a counter to a server. The message of a failure names the missing step."""
 
+import ast
 import re
 from dataclasses import fields, replace
 from pathlib import Path
@@ -84,6 +85,21 @@ def test_each_event_is_counted_and_is_no_gauge():
     require_none(uncounted, 'call history.count("NAME") where it happens in libevrpc/server/')
     gauges = [name for name in events & {*METRICS} if not METRICS[name][0].endswith("_total")]
     require_none(gauges, f"end its name with _total in METRICS in {STATISTICS}")
+
+
+def test_an_event_in_code_that_c_replaces_is_counted_in_c_too():
+    replaced = "".join(
+        ast.unparse(node)
+        for path in SERVER.rglob("*.py")
+        for node in ast.parse(path.read_text()).body
+        if {"replaceable", "accelerated"} & {*map(ast.unparse, getattr(node, "decorator_list", ()))}
+    )
+    assert "class TableCore" in replaced
+    in_c = "".join(each.read_text() for each in (SERVER.parent / "native").glob("*.c"))
+    lacking = [
+        name for name in re.findall(r"\.count\('(\w+)'\)", replaced) if f'"{name}"' not in in_c
+    ]
+    require_none(lacking, "C replaces the code that counts it; count it in libevrpc/native/ too")
 
 
 @pytest.mark.live
