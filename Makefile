@@ -32,7 +32,7 @@ RUFF_PATHS = $(wildcard libevrpc center samples tools unit_test)
 LINUX_ONLY = /(child|fork_safety|fork_server|forks|parent_restart|serving_processes|spawner|start_method)\.py$$
 
 # The first usable interpreter, unless PYTHON names one; looked for once, when first needed.
-PYTHON ?= $(eval PYTHON := $$(shell for name in python3 python3.15 python3.14; do \
+PYTHON ?= $(eval PYTHON := $$(shell for name in python$(file <.python-version) python3 python3.15; do \
 	"$$$$name" -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null && \
 	echo "$$$$name" && break; done))$(PYTHON)
 

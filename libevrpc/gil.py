@@ -26,7 +26,7 @@ def is_enabled() -> bool:
 
 def was_turned_on() -> bool:
     """Return True if the GIL is on because of a module, and not because of `PYTHON_GIL=1`."""
-    return IS_FREE_THREADED and is_enabled() and getattr(sys.flags, "gil", None) != 1
+    return IS_FREE_THREADED and is_enabled() and sys.flags.gil != 1
 
 
 def usable_cores() -> int:

@@ -23,7 +23,7 @@ from sqlalchemy import orm
 from libevrpc import gil, testing
 from libevrpc.call.exceptions.classes import passes_args
 from libevrpc.call.interception import Chain
-from libevrpc.encoding.typed.models.schemas import RELEASE, Schema, WrongTypeError
+from libevrpc.encoding.typed.models.schemas import Schema, WrongTypeError
 from libevrpc.encoding.typed.pattern_texts import text_matching
 from libevrpc.grpc import private
 from libevrpc.grpc.serving.options import translate
@@ -87,9 +87,8 @@ def test_schemas_of_pydantic():
     assert (plain.is_reversible, Schema(Counted).is_reversible) == (True, False)
     with pytest.raises(WrongTypeError):
         plain.dump_strictly(plain.hint.model_construct(count="1"))
-    if RELEASE >= (2, 14):
-        outer = Schema(pydantic.create_model("Outer", inner=(Counted, ...)))
-        assert outer.validate({"inner": Counted(count=0)}).inner.count == 1
+    outer = Schema(pydantic.create_model("Outer", inner=(Counted, ...)))
+    assert outer.validate({"inner": Counted(count=0)}).inner.count == 1
 
 
 def test_generic_handler():

@@ -16,7 +16,6 @@ from libevrpc.errors import UsageError, with_article
 
 _KEY_TYPES = (str, bytes, int, UUID)
 _MUST_BE = "a key is a str, bytes, int or UUID"
-_REPEATED = FieldDescriptor.LABEL_REPEATED
 _NO_KEY_FIELDS = (
     FieldDescriptor.TYPE_BOOL,
     FieldDescriptor.TYPE_DOUBLE,
@@ -120,8 +119,7 @@ class DeclaredKey:
             if name not in known:
                 raise self._error(f"{request.name} has no field {name}{nearest(name, known)}")
             field = known[name]
-            # `label` is gone from protobuf 7, and 5.29 lacks `is_repeated`.
-            if getattr(field, "is_repeated", None) or getattr(field, "label", 0) == _REPEATED:
+            if field.is_repeated:
                 raise self._error(f"the field {name} is repeated")
             message = field.message_type
         if field.type in _NO_KEY_FIELDS:

@@ -196,7 +196,6 @@ MEMBERS = [
 def test_a_member_in_a_result_model_keeps_its_class(hint, member, kind):
     model = one(hint)
     value = model(x=member)
-    # An earlier Pydantic makes the first of two NamedTuples already in the model's constructor.
     assert classes_in(value.x) == classes_in(member)
     assert classes_in(returned(model, value, kind)) == classes_in(value)
     assert shown(model, value, kind) == shown(model, value, JSON_FOR_HTTP)

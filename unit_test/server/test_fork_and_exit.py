@@ -11,7 +11,7 @@ from unit_test.support.rpc import WAIT_S
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
-PYTHON = [sys.executable, "-W", "ignore::DeprecationWarning", "-c"]  # about forks, from 3.12 on
+PYTHON = [sys.executable, "-W", "ignore::DeprecationWarning", "-c"]  # about forks
 SERVER = """
 import multiprocessing, os, signal, sys
 from libevrpc import EvrpcError, RpcClient, RpcServer, batched, inline

@@ -22,7 +22,9 @@ def _holds_a_stand_in(folder: object) -> bool:  # another copy of libevrpc may h
 class _StandInFinder:
     """A finder for `sys.meta_path`, and for this folder, where it hides all other files."""
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: object = None, target: object = None
+    ) -> "ModuleSpec | None":
         """Return the stand-in as a package with grpcio's modules, if there is such a package."""
         if name != "grpc":
             return None

@@ -16,8 +16,8 @@ from libevrpc.encoding.typed.other_types import ARRAY_DATA, Plain
 from libevrpc.encoding.values import VALUES_MAX
 from libevrpc.errors import ProtocolError
 
-type Array = "numpy.ndarray[Any, Any]"
-type Dtype = "numpy.dtype[Any]"
+type Array = numpy.ndarray[Any, Any]
+type Dtype = numpy.dtype[Any]
 
 _TIMES = r"[mM]8(\[([1-9][0-9]{0,3})?[a-zA-Z]{1,2}\])?"
 _DTYPE = rf"[<>|](b1|[iu][1248]|f[248]|c(8|16)|{_TIMES}|[SU][1-9][0-9]{{0,7}})"

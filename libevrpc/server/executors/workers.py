@@ -113,7 +113,6 @@ class WorkerPool:
         self.takes_turns = takes_turns
         self._size = size
         self._queue_max = queue_max
-        # Not `threading.Lock`: its `__exit__` allocates, and leaves it locked if that fails.
         self._lock = Lock()
         self._queue: CallQueue[Job] = CallQueue(size, takes_turns=takes_turns)
         self._jobs = self._queue.tickets

@@ -81,8 +81,6 @@ def _has_random_seed(numpy_random: ModuleType) -> bool:
 
     Watching the calls of `seed` would not do: Numba knows NumPy's functions by their identity.
     """
-    if not hasattr(numpy_random, "get_bit_generator"):  # before NumPy 1.24
-        return False
     generator = numpy_random.get_bit_generator()
     sequence = getattr(generator, "seed_seq", None)  # `numpy.random.seed` removes it.
     entropy = getattr(sequence, "entropy", None)

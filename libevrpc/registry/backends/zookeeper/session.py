@@ -139,8 +139,8 @@ class _KazooLog(logging.LoggerAdapter[logging.Logger]):
 class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
     """kazoo's threads and sockets, with names, without output, and released in a forked child.
 
-    TLS is added here, and not by kazoo's `use_ssl`. With that, kazoo 2.10 checks no host name, and
-    2.11 cannot check another one than the host's. Both trust the system's CAs beside the given one
+    TLS is added here, and not by kazoo's `use_ssl`. With that, kazoo 2.11 cannot check another
+    name than the host's, and it trusts the system's CAs beside the given one
     (`create_tcp_connection` in kazoo/handlers/utils.py).
     """
 
