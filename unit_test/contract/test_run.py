@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from unit_test.support.sample import repeats_a_suite
+from unit_test.support.sample import SAMPLE, repeats_a_suite
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -22,6 +22,7 @@ def run(*arguments, **variables):
     )
 
 
+@pytest.mark.skipif(SAMPLE in os.environ, reason="the run with coverage has done that")
 @pytest.mark.timeout(600)  # the whole suite in one process, beside the other tests
 def test_the_rules_hold_without_the_data_plane_too(tmp_path):
     version = run("libevrpc.cli", "--version")

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import itertools
 import subprocess
 import sys
@@ -326,17 +327,21 @@ def test_a_start_hook_that_cancels_the_task_that_starts_fails_the_start():
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_stop_ends_although_its_hook_has_ended_the_programs_loop(run):
+def test_a_stop_ends_although_its_hook_has_ended_the_programs_loop(run, caplog):
     async def main():
         async with server:
             pass
 
+    caplog.set_level("CRITICAL", "libevrpc")  # A logged failure would keep the hook's task alive.
     events = []
     server = RpcServer("127.0.0.1:0", on_stop=lambda: events.append("plain"))
     with server_of([Pair([]), Pair([], cancel_and_gather)], server):
         with pytest.raises(asyncio.CancelledError):
             run(main())
         assert (server.wait(PATIENT_S), events) == (True, ["plain"])
+    # The loop may have been closed under a new task. asyncio must not log that in a later test.
+    server = None
+    gc.collect()
 
 
 PROGRAM = """
