@@ -19,7 +19,8 @@ command -v micromamba >/dev/null || fail "Python for Windows comes from conda-fo
 
 export WINEPREFIX=$home/wine WINEDEBUG=-all WINEPATH="Z:$home/python/Library/bin"
 # The debugger would wait for a click after a crash, and the desktop would keep its starter's pipes.
-export WINEDLLOVERRIDES=winedbg.exe,explorer.exe=d
+# NumPy needs functions that Wine 8 lacks, so Python loads Microsoft's C library from its own folder.
+export WINEDLLOVERRIDES='winedbg.exe,explorer.exe=d;ucrtbase=n,b'
 unset PYTHONPATH PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX
 # Under Wine, Python starts only if its standard streams are pipes or a terminal.
 windows() { : | wine "$@" 2>&1 | cat; }
@@ -36,10 +37,11 @@ if [ ! -e "$home/ready" ]; then
   printf 'LIBRARY bcryptprimitives\nEXPORTS\nProcessPrng = advapi32.SystemFunction036\n' >"$home/prng.def"
   x86_64-w64-mingw32-ld --shared -e 0 "$home/prng.def" \
     -o "$WINEPREFIX/drive_c/windows/system32/bcryptprimitives.dll"
-  windows "$home/python/python.exe" -m venv --without-pip "Z:$home/venv"
   # Wine 8 aborts a process that asks WMI or calls CopyFile2. Python does without both if it must.
   echo 'import sys, _winapi; sys.modules["_wmi"] = None; vars(_winapi).pop("CopyFile2", None)' \
-    >"$site/wine.pth"
+    >"$home/python/Lib/site-packages/wine.pth"
+  windows "$home/python/python.exe" -m venv --without-pip "Z:$home/venv"
+  cp "$home/python/Lib/site-packages/wine.pth" "$site"
   touch "$home/ready"
 fi
 
@@ -47,10 +49,9 @@ copy=$(mktemp -d)
 trap 'wineserver --kill || true; rm -r "$copy"' EXIT  # That ends only the programs of this prefix.
 git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents --target-directory "$copy"
 cd "$copy"
-# Later releases of NumPy need functions that Wine 8 lacks.
 LIBEVRPC_BUILD_PURE=1 "$root/.venv/bin/uv" pip install --quiet --python "$root/.venv/bin/python" \
   --python-platform x86_64-pc-windows-msvc --python-version "$version" --target "$site" \
-  '.[cli,crc,gen,grpcio,http,metrics,snappy,sql,zk]' attrs coverage h2 hypothesis 'numpy<=2.2.0' pip pydantic pytest \
+  '.[cli,crc,gen,grpcio,http,metrics,snappy,sql,zk]' attrs coverage h2 hypothesis numpy pip pydantic pytest \
   pytest-timeout setuptools trustme
 windows "$python" -m pip install --quiet --no-index --no-build-isolation --no-deps --force-reinstall .
 if [ $# != 0 ]; then windows "$python" "$@"; exit; fi
