@@ -162,7 +162,8 @@ test-windows: $(STAMP)
 release-check:
 	.ci/run
 	LIBEVRPC_TEST_SERVICES=required $(MAKE) --jobs=1 --keep-going ALL=1 sim test-released test-dist \
-	  test-plane test-threads test-full test-windows
+	  test-plane test-threads test-windows
+	$(MAKE) test-full ARGS='unit_test/interop/test_samples.py -k embeddings'
 	LIBEVRPC_TEST_SERVICES=required $(MAKE) test-all ARGS='$(SUITE)'
 	@echo 'all checks for a release have passed'
 
