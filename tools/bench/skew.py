@@ -56,7 +56,7 @@ class Counters:
         self.address = ""
         self._lock = threading.Lock()
         self._database = sqlite3.connect(
-            database, 30, isolation_level=None, check_same_thread=False
+            database, timeout=30, isolation_level=None, check_same_thread=False
         )
         self._database.execute("PRAGMA synchronous = OFF")
         self._counts = libevrpc.PerKey(self._load, self._save)

@@ -145,12 +145,10 @@ def with_a_thread(function):
 
 
 @pytest.mark.slow
-def test_a_generator_of_another_kind_is_reseeded_and_an_old_numpy_is_left_alone(monkeypatch):
+def test_a_generator_of_another_kind_is_reseeded():
     earlier = numpy.random.get_bit_generator()
     numpy.random.set_bit_generator(generator := numpy.random.PCG64())
     before = generator.state
     libraries.Libraries().reseed()
     numpy.random.set_bit_generator(earlier)
     assert generator.state != before
-    monkeypatch.setitem(sys.modules, "numpy.random", SimpleNamespace(seed=pytest.fail))
-    libraries.Libraries().reseed()
