@@ -16,8 +16,10 @@ pytestmark = [
 ]
 
 # Under Wine, Python starts only if its standard streams are pipes. It replaces this script, so that
-# `kill` reaches it.
-SCRIPT = '#!/bin/bash\nexec wine {} "$@" < <(:) > >(cat) 2> >(cat >&2)\n'
+# `kill` reaches it. On Windows, a path is absolute only with a drive.
+SCRIPT = """#!/bin/bash
+XDG_STATE_HOME=Z:$XDG_STATE_HOME exec wine {} "$@" < <(:) > >(cat) 2> >(cat >&2)
+"""
 
 
 def test_the_tutorial_works(tmp_path):
