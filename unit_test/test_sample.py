@@ -18,6 +18,7 @@ records = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(records)
 def test_a_sample_reaches_all_points(records):
     reached = {point for name in covering(records) for point in records[name][1]}

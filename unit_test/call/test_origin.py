@@ -122,6 +122,7 @@ def test_the_deepest_call_is_named_at_the_deadline_and_after_a_failure(
     assert copy.deepcopy(error).origin == "Last.work"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 @pytest.mark.parametrize("what", ["NOT_FOUND", "2"])
 def test_a_traceback_has_the_origin_once(chain, wire, what):

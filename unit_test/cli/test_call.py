@@ -106,6 +106,7 @@ class NewTariff(OldTariff):
         return 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Tariff.zones", "Added.zones"])
 def test_during_a_deploy_a_server_with_the_new_method_or_service_is_found(run: Any, method: str):
     # A call skips at most `retries_max` servers that lack its method, so three are old.

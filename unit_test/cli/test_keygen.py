@@ -458,6 +458,7 @@ def owners(folder):
 as_root = pytest.mark.skipif(not system.has_file_modes or system.user_id(), reason="needs root")
 
 
+@pytest.mark.slow
 @as_root
 def test_replaced_files_keep_their_owners_and_new_ones_get_the_folders(cluster, keygen):
     Path("keys/ops/tls.pem").rename("linked.pem")
@@ -486,6 +487,7 @@ def test_a_command_that_fails_restores_the_owners(cluster, refuse, monkeypatch):
     assert owners("keys/ops")["tls.pem"] == (998, 999)
 
 
+@pytest.mark.slow
 @as_root
 def test_a_user_who_may_not_set_the_owner_keeps_the_group_and_gets_a_note(
     cluster, keygen, monkeypatch

@@ -120,6 +120,7 @@ def test_grpcio_accepts_the_certificates_at_both_ends(server):
             foreign.stop(None).wait()
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_no_call_fails_at_any_step_of_a_renewal(server, run, monkeypatch, caplog):
     def connect():

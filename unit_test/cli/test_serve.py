@@ -334,6 +334,7 @@ def test_unix_sockets_are_common_or_own_too(start, tmp_path):
     assert (title("s"), title("s.2")) == ("s", "s.2 (process 2)")
 
 
+@pytest.mark.slow
 def test_the_common_port_shows_all_children_and_an_own_port_one(start, tmp_path):
     (tmp_path / "count").touch()
     program = start("app:Worker", *ANY_PORT, "--processes", "2").listening()

@@ -230,6 +230,7 @@ def test_closed_client_probes_no_more(fake: Callable[..., Fake]) -> None:
         release_loop()
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_child_made_while_others_call_has_a_channel_of_its_own(serving: Serving) -> None:
     client = serving.client()

@@ -141,6 +141,7 @@ def test_a_target_in_an_argument_or_in_the_clients_own_file_stays(real, rpc_serv
             assert client.proxy(Rates).of("nut") == 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_token", [False, True])
 def test_the_credentials_of_a_real_cluster_do_not_get_in_the_way(has_token, tmp_path, monkeypatch):
     write_secret(tmp_path / "real", "", "r" * 16)

@@ -25,6 +25,7 @@ def load(request, tmp_path):
     return load
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quotes", QUOTES)
 @pytest.mark.parametrize(
     ("name", "form"),

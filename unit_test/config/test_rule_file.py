@@ -184,6 +184,7 @@ def test_a_server_changes_its_rules_for_open_connections(wire, caplog):
         assert server.settings.allow == ("Vault.open=bob",)
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_new_rules_hide_the_texts_of_errors_from_all_but_new_admins():
     def sees_text(name):

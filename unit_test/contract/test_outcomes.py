@@ -254,6 +254,7 @@ def test_a_call_goes_elsewhere_if_its_server_lacks_the_method(way):
         assert older.statistics().refused == 1
 
 
+@pytest.mark.slow
 @over(WITH_STREAMS, ["Worker", "Async"])
 def test_a_one_way_call_outlives_its_connection(way):
     entered, seen = threading.Event(), queue.SimpleQueue()

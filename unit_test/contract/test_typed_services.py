@@ -201,6 +201,7 @@ def test_values_of_every_type_come_back_equal(site, wire, content_type):
             assert exactly(seen.pop()) == exactly(value), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wire", "content_type"), WIRES)
 def test_values_of_every_type_work_in_calls_by_name(site, wire, content_type):
     client, rng = site.client(wire), random.Random(43)

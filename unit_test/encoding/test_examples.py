@@ -89,6 +89,7 @@ LIMITS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "limits"), LIMITS, ids=str)
 def test_it_meets_the_limits_of_each_library(kind, limits):
     offered(Annotated[kind, Meta(**limits)])
@@ -153,6 +154,7 @@ OTHERS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hint", OTHERS, ids=str)
 def test_it_suits_formats_recursions_and_aliases(hint):
     assert len(json.dumps(offered(hint))) < 2000

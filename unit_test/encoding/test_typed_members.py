@@ -257,6 +257,7 @@ def test_a_long_reply_passes_the_estimate_of_its_memory(kind):
     assert codec.decode(bytearray(codec.encode_checked(value, kind)), kind) == value
 
 
+@pytest.mark.slow
 @BOTH
 def test_sets_secrets_and_changing_fields_beside_a_member_fail_no_call(kind):
     class Account(BaseModel):
@@ -498,6 +499,7 @@ def check_drawn(seed):
     assert classes_in(returned(model, value, kind)) == classes_in(value), seed
 
 
+@pytest.mark.slow
 def test_a_drawn_member_arrives_as_its_class_or_fails_the_call():
     for seed in range(10):
         check_drawn(seed)

@@ -113,6 +113,7 @@ CELLS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [{}, {"strict": True}, {"coerce_numbers_to_str": True}])
 def test_each_value_is_read_at_each_place_as_its_json_would_be(config, monkeypatch):
     codecs = [Codec(one(hint, **config)) for hint in PLACES]
@@ -316,6 +317,7 @@ ROW_CELLS = [
 ]
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("send", [passed, returned])
 def test_dicts_arrive_as_without_shortcuts(send, kind, monkeypatch):

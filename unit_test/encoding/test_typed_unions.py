@@ -341,6 +341,7 @@ def test_a_tuple_beside_a_constrained_member_does_not_crash_msgspec(kind):
         received(hint, 0, kind)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", ["", "data: bytes = b''"])
 def test_pydantic_studies_a_recursive_union_only_a_few_times(more, monkeypatch):
     """Each adapter describes all classes of the union, so one for each field is quadratic."""

@@ -331,6 +331,7 @@ def test_a_stream_that_fails_is_active_until_its_responses_are_read(channel, ser
     assert (found, call.code().name) == ([b"a", b"b"], code)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [b"a b", b"a fail"])
 @pytest.mark.parametrize("timeout_s", [0.5, None])
 def test_unread_responses_do_not_keep_a_call_active_for_ever(channel, service, words, timeout_s):

@@ -247,6 +247,7 @@ class AioPassing(grpc.aio.ServerInterceptor):
         return await continuation(handler_call_details)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aio", [False, True])
 @pytest.mark.parametrize("intercepts", [False, True], ids=["generic handler", "interceptor"])
 def test_a_method_that_a_look_up_misses_is_refused_as_by_grpcio(

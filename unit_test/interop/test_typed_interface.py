@@ -157,6 +157,7 @@ def members_of(kind: type) -> list[tuple[str, bool]]:
     return list(members_in(inspect.getsource(kind)))
 
 
+@pytest.mark.slow
 def test_each_member_that_an_editor_offers_is_documented():
     undocumented = []
     for path, kind in documented_objects().items():

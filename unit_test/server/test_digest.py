@@ -105,6 +105,7 @@ def test_mistakes_count_only_if_they_are_suddenly_most_calls(before, now, kinds)
     assert client.kinds == kinds
 
 
+@pytest.mark.slow
 def test_a_method_is_slow_until_that_is_its_usual_time(server):
     [found] = server.run(8, good=100, took_s=0.3).findings
     assert (found.kind, found.over_s) == ("slow", pytest.approx(0.1))

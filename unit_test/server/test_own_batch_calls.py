@@ -188,6 +188,7 @@ class Loops:
         return [self.own(each) for each in items]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["own", "awaiting", "batch"])
 def test_a_loop_on_an_idle_server_barely_waits(world, kind, method):
     loops = Loops(model(kind, wait_s=50))
@@ -222,6 +223,7 @@ def test_an_own_call_stops_waiting_soon_after_the_other_call_has_ended(world, ki
         assert results(send(world, served, "Model.own", [1])) == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["own", "awaiting"])
 def test_concurrent_loops_share_every_batch_and_do_not_wait_for_more(world, kind, method):
     service = model(kind, wait_s=5)

@@ -60,6 +60,7 @@ def counts(caplog):
     return [each.split(" at=")[0] for each in caplog.messages if each.startswith("repeated")]
 
 
+@pytest.mark.slow
 @virtual
 def test_a_handler_gets_every_failure_and_the_counts_are_exact(world, caplog):
     with serving() as (_, client):
@@ -86,6 +87,7 @@ def test_a_handler_gets_every_failure_and_the_counts_are_exact(world, caplog):
     assert counts(caplog) == [f"repeated count={each}: {kind}" for each in (196, 2, 1)]
 
 
+@pytest.mark.slow
 @virtual
 @pytest.mark.parametrize("other", [("Shop.sell",), ("Shop.buy", 1), ("Shop.buy", 2)])
 def test_another_method_class_or_place_is_another_kind(caplog, other):
@@ -216,6 +218,7 @@ print(sum(bool(each.exc_info) for each in seen))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("set_up", "shown"),
     [

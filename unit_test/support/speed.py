@@ -43,12 +43,6 @@ def start_hypothesis(_: None) -> None:
     """
 
 
-def freeze_survivors() -> None:
-    """Collect garbage, and exclude the remaining objects from later garbage collections."""
-    gc.collect()
-    gc.freeze()
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Collect no garbage while modules and test items are made: they stay until the end."""
@@ -57,7 +51,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
-        freeze_survivors()
+        gc.freeze()
         gc.enable()
 
 
@@ -66,7 +60,8 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
     """Freeze the caches and reports that a file leaves, since many tests call `gc.collect`."""
     yield
     if nextitem is None or nextitem.path != item.path:
-        freeze_survivors()
+        gc.collect()
+        gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

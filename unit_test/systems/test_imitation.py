@@ -68,6 +68,7 @@ def test_a_newcomer_needs_no_other_loopback_address_than_macos_has(name):
     assert set(re.findall(r"\b127(?:\.\d+){3}", (ROOT / name).read_text())) == {"127.0.0.1"}
 
 
+@pytest.mark.slow
 def test_a_failed_import_shows_its_cause():
     program = "import socket; del socket.AF_INET6, socket.AF_UNIX; from libevrpc import RpcClient"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)

@@ -13,6 +13,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent.parent
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_modules_of_an_earlier_version_do_not_get_into_a_build(tmp_path: Path) -> None:
     pytest.importorskip("setuptools")
@@ -31,6 +32,7 @@ def test_modules_of_an_earlier_version_do_not_get_into_a_build(tmp_path: Path) -
     assert "libevrpc/errors.py" in built
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["demo", "test"])
 def test_make_announces_what_takes_long(target: str, tmp_path: Path) -> None:
     command = ["make", "--dry-run", target, f"VENV={tmp_path}", "ARGS="]

@@ -31,6 +31,7 @@ def passes(source: str) -> bool:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [TAKE, GIVE])
 @pytest.mark.parametrize(
     ("union", "a", "b"),
@@ -61,6 +62,7 @@ ENUMS = "import enum\nclass A(str, enum.Enum): X = 'x'\nclass B(str, enum.Enum):
 MISSING = "\n    Z = 'z'\n    @classmethod\n    def _missing_(cls, value): return cls.Z"
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize(
     ("union", "c", "chosen"),
@@ -97,6 +99,7 @@ FILLS = "\n    y: int\n    << ~ @pydantic.model_validator(mode='before')>>\n    
 FILLS += "\n    def _fill(cls, data): return {'y': 0} | data"
 
 
+@pytest.mark.slow
 @pytest.mark.live
 @pytest.mark.parametrize(
     ("union", "a", "b", "value"),
@@ -134,6 +137,7 @@ def test_a_change_that_moves_the_choice_fails(union: str, a: str, b: str, value:
     assert not passes(source)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "option",
     [

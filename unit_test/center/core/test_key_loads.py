@@ -17,6 +17,8 @@ from libevrpc.cluster.slot_loads import PERIOD_S, SlotMeter
 from libevrpc.cluster.usage import Usage
 from unit_test.center.core.keyed_fleet import PLAIN, Fleet
 
+pytestmark = pytest.mark.slow  # Most of these tests simulate many minutes.
+
 CALL_S = 0.01
 
 

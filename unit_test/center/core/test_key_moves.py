@@ -180,6 +180,7 @@ def test_a_server_whose_excess_may_be_chance_gives_nothing(margin, moved):
     assert len(balancing_moves(servers, ())) == 2 * moved
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_no_choice_raises_the_highest_load_or_moves_a_slot_twice(seed):
     rng = Random(seed)

@@ -49,6 +49,7 @@ def test_each_keyed_service_of_a_server_has_its_own_grant():
     assert len(fleet.map.tables) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("servers", [3, pytest.param(MEMBERS_OF_USUAL_SLOTS + 1, id="large")])
 def test_a_service_leaves_a_shared_table_while_its_key_is_declared(servers):
     names = [f"n{number}" for number in range(servers)]
@@ -128,6 +129,7 @@ def test_further_moves_do_not_wait_for_a_holder_that_has_restarted():
     assert fleet.shares()["b"] == 0.75
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow_start_s", [0.0, 10.0])
 @pytest.mark.parametrize("service", [KEYED, PLAIN])
 def test_a_server_that_returns_gets_exactly_its_slots_back(service, slow_start_s):

@@ -23,6 +23,7 @@ def moved(fleet):
     return sum(each.slots for each in fleet.planner.moves) / KEY_SLOTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("together", [1, 2, 4])
 @pytest.mark.parametrize("crashes", [False, True])
 def test_a_deploy_that_starts_the_new_servers_first_moves_each_slot_once(fleet, together, crashes):
@@ -51,6 +52,7 @@ def test_a_server_that_has_taken_slots_before_its_predecessor_leaves_ends_with_i
     assert moved(fleet) < 0.25 + 2 * 0.06
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rename", [str.upper, str], ids=["new address", "same address"])
 def test_a_deploy_that_stops_the_old_servers_first_moves_each_slot_twice(fleet, rename):
     owners = fleet.owners()

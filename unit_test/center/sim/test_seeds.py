@@ -63,6 +63,7 @@ FAILED_ONCE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", FAILED_ONCE.values(), ids=FAILED_ONCE)
 def test_a_seed_that_once_failed(seed: int) -> None:
     assert play_seed(seed).violation is None

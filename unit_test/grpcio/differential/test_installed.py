@@ -135,6 +135,7 @@ def test_a_server_that_stops(library, kind):
         assert re.search(phrases, call.details())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ROUND_ROBIN])
 def test_a_name_without_an_address(installed, options, monkeypatch, tmp_path):  # noqa: F811
     """The resolver of grpcio would ask a name server, which no test may do."""

@@ -109,6 +109,7 @@ KEYS = [
 ]
 
 
+@pytest.mark.slow
 def test_each_kind_of_key_finds_its_value_in_each_content_type():
     with testing.serve() as served:
         for number, (hint, path, given, key) in enumerate(KEYS):
@@ -193,6 +194,7 @@ WRONG_KEYS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hint", "path", "words"), WRONG_KEYS)
 def test_a_wrong_key_is_refused_by_servers_and_proxies(hint, path, words):
     kind = service_of(hint, path)

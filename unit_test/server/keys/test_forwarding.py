@@ -148,6 +148,7 @@ class TestCertificates:
         assert site.forge(SERVER_NAMES, names=("admin.test",)).payload == b'["admin.test"]'
         assert code_of(site.forge(SERVER_NAMES, names=("mallory.test",))) == "PERMISSION_DENIED"
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("peer", [(), ("mallory.test",), ("shop.test",), ("a.accounts.test",)])
     def test_no_other_peer_may(self, site, peer):
         for address in (site.owner.address, site.front):
@@ -444,6 +445,7 @@ def files(tmp_path):
     return {"tls_ca_file": str(tmp_path / "issuer"), "tls_cert_file": str(tmp_path / "own")}
 
 
+@pytest.mark.slow
 def test_a_forwarded_call_has_tls_only_if_its_caller_has(fleet, files):
     owner, front = serve_pair(fleet, tls="optional", tls_client_cert="optional", **files)
     for settings in ({}, {"tls_ca_file": files["tls_ca_file"]}):
@@ -451,6 +453,7 @@ def test_a_forwarded_call_has_tls_only_if_its_caller_has(fleet, files):
     assert [each["transport_security_type"] for _, each in owner.seen] == [[b"insecure"], [b"ssl"]]
 
 
+@pytest.mark.slow
 def test_a_server_whose_replicas_would_refuse_its_certificate_does_not_start(fleet, files):
     with pytest.raises(ConfigError, match="would refuse this certificate"):
         fleet.serve(Accounts(), tls_cert_file=files["tls_cert_file"])

@@ -50,6 +50,7 @@ def metrics_of(service):
     }
 
 
+@pytest.mark.slow
 def test_metrics_count_loads_saves_failures_and_forwarded_calls(fleet, store):
     one, other = fleet.serve(Counter(store), drain_s=0.3), fleet.serve(Counter(store))
     owners = owners_among(fleet.client().proxy(Counter).where, one, other)
@@ -66,6 +67,7 @@ def test_metrics_count_loads_saves_failures_and_forwarded_calls(fleet, store):
     assert list(map(metrics_of(one).get, names)) == [2, 1, 1, 0]
 
 
+@pytest.mark.slow
 def test_only_an_admin_sees_keys(tmp_path, store):
     tokens = tmp_path / "tokens"
     write_secret(tokens, "", f"# name: shop\n{SHOP}\n# name: ops\n{OPS}")
@@ -92,6 +94,7 @@ def test_only_an_admin_sees_keys(tmp_path, store):
             )
 
 
+@pytest.mark.slow
 def test_the_page_of_a_service_shows_loads_and_moves_at_every_center(tmp_path, store):
     with Fleet(tmp_path, 3) as fleet:
         one = fleet.serve(Counter(store))
@@ -137,6 +140,7 @@ def test_status_names_the_owner_of_a_key(fleet, store, capsys):
     assert main(["status", center_of(fleet), "--key", "ada", "--check"]) == 2
 
 
+@pytest.mark.slow
 def test_a_slot_that_stays_unserved_is_trouble(fleet, store, pool, monkeypatch):
     monkeypatch.setattr("center.monitoring.keys.STALLED_S", 0.3)
     one, other = fleet.serve(Counter(store), drain_s=50), fleet.serve(Counter(store))
@@ -237,6 +241,7 @@ class Bystander:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("others", "shared", "lacks"),
     [((), True, True), ((), False, False), ((Bystander(),), True, False)],

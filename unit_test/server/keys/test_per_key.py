@@ -117,6 +117,7 @@ def begin(world, tool, method, *arguments, timeout_s=100):
 # -- holds ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @live
 @pytest.mark.parametrize("awaits", [False, True])
 def test_a_value_is_loaded_once_kept_and_saved_at_the_stop(start, method, awaits):
@@ -533,6 +534,7 @@ def test_a_removed_service_saves_and_can_be_added_again(start, remover):
     assert tool.fences[0] < tool.fences[1]
 
 
+@pytest.mark.slow
 @live
 def test_a_single_server_keeps_its_keys_while_it_is_drained_or_not_ready(store):
     with testing.serve(Counter(store)) as served:

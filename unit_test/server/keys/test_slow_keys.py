@@ -56,6 +56,7 @@ def start(world):
         yield lambda **settings: Site(world, stack, **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 3, 8])
 def test_a_slow_key_leaves_a_worker_to_others_and_keeps_its_order(start, workers):
     site = start(workers=workers)

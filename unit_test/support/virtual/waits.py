@@ -145,13 +145,27 @@ def _send_all(_, sock, data):
         rest = rest[socket.socket.send(sock, rest) :]
 
 
+_searched, _found = {}, []
+
+
+def _modules_with_a_clock():
+    """Return our modules that have `monotonic_s`. A search takes longer than most tests."""
+    if sys.modules != _searched:
+        _searched.clear()
+        _searched.update(sys.modules)
+        _found[:] = [
+            module
+            for name, module in _searched.items()
+            if name.startswith(("libevrpc.", "center.", "unit_test."))
+            and "monotonic_s" in vars(module)
+        ]
+    return _found
+
+
 def install(patch, stack):
     """Replace the clocks and the blocking calls, until `patch` is undone and `stack` closes."""
-    for name, module in list(sys.modules.items()):
-        if name.startswith(("libevrpc.", "center.", "unit_test.")) and "monotonic_s" in vars(
-            module
-        ):
-            patch.setattr(module, "monotonic_s", monotonic_s)
+    for module in _modules_with_a_clock():
+        patch.setattr(module, "monotonic_s", monotonic_s)
     patch.setattr(time, "monotonic", monotonic_s)
     replace(patch, time, "sleep", lambda _, span_s: current().wait(never, span_s))
     replace(patch, time, "thread_time", lambda _: 0.0)
