@@ -59,6 +59,7 @@ def test_handlers_run_on_the_loop_of_async_with():
     asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("uvloop", [True, False])
 def test_an_own_loop_serves_several_loops_and_survives_its_handlers(rpc_serve, monkeypatch, uvloop):
     if not uvloop:

@@ -120,6 +120,7 @@ def test_a_reply_that_is_in_time_counts_although_the_loop_is_blocked(site, desk,
     assert asyncio.run(blocked())
 
 
+@pytest.mark.slow
 def test_a_failed_read_before_a_deadline_ends_the_connection(site, desk, monkeypatch, caplog):
     """Otherwise its timer would not be set again, and later calls would never expire."""
 

@@ -243,6 +243,7 @@ def test_only_a_few_dials_are_patient(monkeypatch: pytest.MonkeyPatch) -> None:
     assert {first.address, *(each.address for each in others)} == set(addresses)
 
 
+@pytest.mark.slow
 def test_names_that_do_not_resolve_hold_up_no_other_dial(zone: Zone) -> None:
     """Nor the end of the center, though the resolver cannot be interrupted."""
     results: queue.SimpleQueue[DialResult] = queue.SimpleQueue()

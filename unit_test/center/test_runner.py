@@ -251,6 +251,7 @@ def test_the_response_to_a_report_shows_when_the_map_has_the_server(runner: Runn
     assert [server.address for server in found.servers()] == [SERVER]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "request_class", [center_pb2.PullRequest, center_pb2.ReportRequest], ids=["client", "server"]
 )

@@ -165,6 +165,7 @@ def test_an_unknown_variable_is_logged(
     assert second.startswith("libevrpc: UNAVAILABLE")
 
 
+@pytest.mark.slow
 def test_a_cluster_without_such_a_server_is_named(run: Any) -> None:
     target = f"center://{dead_address()}"
     done = run("call", target, "a.B/C", "--timeout", "1.5")  # time enough to be refused

@@ -218,6 +218,7 @@ def test_a_sandbox_without_abstract_sockets_does_not_stop_it(
     assert "will not be noticed" in caplog.text
 
 
+@pytest.mark.slow
 def test_an_answer_that_never_ends_fails_at_the_time_out(register, registry, caplog):
     def meanwhile():
         with listener.accept()[0] as peer:

@@ -97,6 +97,7 @@ def test_a_deadline_that_has_passed_raises(serving: Serving) -> None:
         client.oneway("Foo.Sum", 1, timeout_s=0)
 
 
+@pytest.mark.slow
 def test_a_full_send_buffer_raises(fake: Callable[..., Fake]) -> None:
     asked = threading.Event()
     release = threading.Event()
@@ -120,6 +121,7 @@ def test_a_full_send_buffer_raises(fake: Callable[..., Fake]) -> None:
         release.set()
 
 
+@pytest.mark.slow
 def test_calls_wait_for_a_dial_and_leave_in_order(fake: Callable[..., Fake]) -> None:
     server = fake(lambda sock, event: None)
     with RpcClient(server.address) as client:
@@ -130,6 +132,7 @@ def test_calls_wait_for_a_dial_and_leave_in_order(fake: Callable[..., Fake]) -> 
     assert all(each.user_fields and "evrpc-oneway" in each.user_fields for each in server.requests)
 
 
+@pytest.mark.slow
 def test_a_client_that_closes_logs_what_it_could_not_send(caplog: pytest.LogCaptureFixture) -> None:
     with full_queue() as port:
         client = RpcClient(f"127.0.0.1:{port}", connect_timeout_s=WAIT_S)

@@ -139,6 +139,7 @@ def test_the_environment_sets_prefer_tags(
         assert zones(client) == {"b"}
 
 
+@pytest.mark.slow
 def test_tags_that_no_server_has_are_named_once(
     places: Places, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -273,6 +273,7 @@ def test_a_one_way_call_outlives_its_connection(way):
     assert seen.get(timeout=WAIT_S) == (True, False)
 
 
+@pytest.mark.slow
 def test_a_stream_that_is_called_one_way_ends_with_its_connection(site):
     entered, seen = threading.Event(), queue.SimpleQueue()
     site.behaviour = lambda _, context: entered.set() or seen.put(context.wait_cancelled(WAIT_S))

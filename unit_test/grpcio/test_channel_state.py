@@ -204,6 +204,7 @@ def test_a_peer_of_another_protocol_is_unavailable(connect):
         channel.unary_unary(ONE)(b"")
 
 
+@pytest.mark.slow
 def test_keepalive_ends_calls_of_a_silent_server_only():
     options = [("grpc.keepalive_time_ms", 50), ("grpc.keepalive_timeout_ms", 750)]
     with grpcio_server() as service, peer() as (silent, _), contextlib.ExitStack() as stack:

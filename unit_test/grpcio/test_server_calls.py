@@ -132,6 +132,7 @@ def test_without_options_a_request_may_have_4_mib_and_any_time(site):
     assert site.status(requests=[bytes((4 << 20) + 1)])[0] == "RESOURCE_EXHAUSTED"
 
 
+@pytest.mark.slow
 @both
 @pytest.mark.parametrize("end", ["reply", "caller", "deadline", "handler"])
 def test_callbacks_run_however_the_call_ends(site, end):

@@ -156,6 +156,7 @@ def test_withdraw_ends_in_time_though_the_centers_are_dead(tmp_path: Path) -> No
     registrar.update(HERE)
 
 
+@pytest.mark.slow
 def test_a_failing_load_sample_only_delays_reports(
     tmp_path: Path,
     center: tuple[FakeCenter, str],
@@ -179,6 +180,7 @@ def test_a_failing_load_sample_only_delays_reports(
     assert "no /proc" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_log_shows_whether_the_server_is_registered(
     tmp_path: Path,
     center: tuple[FakeCenter, str],
@@ -321,6 +323,7 @@ def test_a_restarted_client_gets_the_stored_map_at_once(
     assert sets.empty()
 
 
+@pytest.mark.slow
 def test_unreadable_answers_and_dead_centers_are_skipped(
     tmp_path: Path, center: tuple[FakeCenter, str], requests: Requests
 ) -> None:
@@ -381,6 +384,7 @@ def test_closing_before_the_first_request_is_no_failure(
     assert "job failed" not in caplog.text
 
 
+@pytest.mark.slow
 def test_failing_calls_cause_a_pull_where_there_is_no_long_poll(
     tmp_path: Path, center: tuple[FakeCenter, str]
 ) -> None:

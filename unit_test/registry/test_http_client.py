@@ -188,6 +188,7 @@ def test_a_dead_resolver_causes_a_timeout(
         over.set()
 
 
+@pytest.mark.slow
 def test_all_addresses_of_a_name_share_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The accept queue is full, so connecting blocks."""
     with socket.socket() as full:

@@ -208,6 +208,7 @@ def test_a_request_that_waits_for_the_loop_is_no_idleness(
     assert [peer.line(), peer.line()] == [ok("hold"), ok("x")]
 
 
+@pytest.mark.slow
 def test_finished_connection_does_not_wait_for_ever(serving: Serving, talk: MessageHandler) -> None:
     peer = talk(serving)
     peer.echo("last", " close=1")
@@ -359,6 +360,7 @@ def test_client_that_goes_away_cancels_its_calls(serving: Serving, talk: Message
     assert serving.server.statistics().cancelled == 1
 
 
+@pytest.mark.slow
 def test_a_token_is_required_with_each_request(
     serve: Callable[..., Serving], talk: MessageHandler, tmp_path: Path, lines: list[AdapterContext]
 ) -> None:

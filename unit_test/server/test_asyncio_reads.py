@@ -223,6 +223,7 @@ def test_the_asyncio_loop_owns_the_loop_in_a_turn_and_not_in_a_handler(no_takeov
         assert site.call("owns_a_loop") is False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 def test_all_else_goes_on_while_a_handler_blocks_the_asyncio_loop(monkeypatch, wire):
     monkeypatch.setattr(executors, "ASYNCIO_TAKEOVER_S", 0.2)

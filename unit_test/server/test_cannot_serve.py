@@ -174,6 +174,7 @@ def test_serve_exits_with_a_failure_after_the_lifespan_has_ended(serve):
     assert "the lifespan Work.live has ended" in server.log.read_text().splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_the_probe_port_fails_both_probes(rpc_serve):
     class Work:
         def hang(self):

@@ -192,6 +192,7 @@ def test_a_stop_during_the_start_closes_what_has_opened():
     assert events == ["on_start", "plain opens", "plain closes", "on_stop"]
 
 
+@pytest.mark.slow
 def test_handlers_that_are_cancelled_clean_up_before_the_stop_hooks(monkeypatch):
     class Endless(Plain):
         async def job(self):

@@ -353,6 +353,7 @@ def test_a_process_that_is_restarting_is_listed_too(processes):
     assert [each.address for each in client.endpoints()] == processes.own
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent_one", ["server", "process"])
 def test_a_silent_address_holds_calls_up_only_for_a_moment(processes, silent_one):
     port = 0

@@ -166,6 +166,7 @@ def test_a_cancel_is_a_fault_only_near_the_deadline(start, monkeypatch, waited_s
     assert site.counts(1) == (1, 1, faults)
 
 
+@pytest.mark.slow
 def test_a_stream_that_runs_to_its_deadline_is_no_fault_and_has_no_latency(start):
     site = start()
     with pytest.raises(RpcError):

@@ -88,6 +88,7 @@ def test_a_drained_server_is_not_ready_and_answers(rpc_serve):
     assert get(served.address, "/health/ready")[0] == 200
 
 
+@pytest.mark.slow
 def test_a_drain_waits_for_the_calls_that_run(rpc_serve):
     entered, leave = threading.Event(), threading.Event()
 

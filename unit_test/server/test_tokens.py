@@ -263,6 +263,7 @@ def test_a_oneway_request_without_a_token_gets_no_reply(guarded: Serving) -> Non
     assert guarded.handler.calls == []
 
 
+@pytest.mark.slow
 @live
 def test_a_peer_without_a_token_is_cut_off_though_it_sends(
     serve: Callable[..., Serving], file_with: Files

@@ -105,6 +105,7 @@ def test_a_server_sleeps_while_a_call_waits_and_during_its_drain(wait, monkeypat
     assert signal.set_wakeup_fd(-1) == -1
 
 
+@pytest.mark.slow
 @pytest.mark.live
 def test_a_signal_stops_a_server_after_asyncio_has_cleared_the_wakeup_descriptor(monkeypatch):
     def send():

@@ -255,6 +255,7 @@ def test_the_calls_of_a_lone_caller_stay_on_one_thread_with_long_replies(start, 
     assert set(service.order) == {"libevrpc-work-0"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("paused", ["with a handover", "after a reply"])
 def test_a_lone_caller_keeps_a_worker_that_loses_the_processor(start, monkeypatch, paused):
     def pause(*ignored):

@@ -89,6 +89,7 @@ KEEPALIVE = [
 ]
 
 
+@pytest.mark.slow
 def test_keepalive_cancels_the_calls_of_a_silent_client():
     def program(library):
         method = waiting_handler(ends := queue.SimpleQueue(), WAIT_S)

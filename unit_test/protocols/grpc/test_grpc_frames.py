@@ -55,6 +55,7 @@ def test_a_bad_frame_gets_a_goaway(rpc_serve):
         assert peer.until(events.ConnectionTerminated)[-1].error_code == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [1, 2**30])
 def test_a_peer_that_does_not_read_stops_only_its_handler(rpc_serve, window):
     served = rpc_serve(service := Kinds(), threads=1)

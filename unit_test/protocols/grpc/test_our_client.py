@@ -179,6 +179,7 @@ def test_long_metadata_fails_alone(rpc_serve):
             assert next(beside).value == b"a"
 
 
+@pytest.mark.slow
 def test_a_queued_call_leaves_an_old_connection_without_a_retry(rpc_serve):
     served = rpc_serve(service := Kinds(), calls_per_connection_max=1, connection_age_max_s=1)
     with RpcClient(served.address, wire="grpc", retries_max=0, timeout_s=WAIT_S) as client:

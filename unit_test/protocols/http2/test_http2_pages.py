@@ -141,6 +141,7 @@ def test_what_http1_refuses_is_refused(rpc_serve, path, headers):
         assert peer.answer()[0] == 400
 
 
+@pytest.mark.slow
 def test_the_body_of_a_refused_request_is_read_until_its_time_is_over(rpc_serve):
     served = rpc_serve(Foo(), half_request_timeout_s=1, calls_per_connection_max=1)
     with closing(Peer(Raw(served.address).sock)) as peer:

@@ -181,6 +181,7 @@ def test_deadlines_stops_and_tokens_reset_too(
     assert guarded.handler.calls == []
 
 
+@pytest.mark.slow
 def test_a_stopping_server_still_answers_clients_without_goaway(
     serving: Serving, consumer: Make
 ) -> None:

@@ -174,6 +174,7 @@ def test_the_failure_of_a_member_leads_to_another_one(failure: bytes) -> None:
         assert gateway.write_unanswered, "the first member may still carry the transaction out"
 
 
+@pytest.mark.slow
 def test_members_are_tried_in_turn_and_the_working_one_is_kept() -> None:
     with (
         Peers(hang) as frozen,
@@ -347,6 +348,7 @@ def test_an_unconfirmed_watch_is_given_up(monkeypatch: pytest.MonkeyPatch) -> No
         gateway.watch("", "", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ending",
     [
@@ -386,6 +388,7 @@ def test_a_broken_watch_is_reopened_after_a_delay(
             assert len(watches) == 2
 
 
+@pytest.mark.slow
 def test_a_member_that_does_not_answer_the_check_loses_the_watch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -475,6 +478,7 @@ def routes(table: dict[bytes, bytes]) -> Script:
     return script
 
 
+@pytest.mark.slow
 def test_a_server_survives_invalid_answers() -> None:
     refusal = json_answer({"error": "etcdserver: permission denied", "code": 7}, "403 Forbidden")
     table = {

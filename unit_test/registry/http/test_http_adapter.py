@@ -183,6 +183,7 @@ def test_the_program_calls_and_lists_servers_of_our_registry(
         assert "Sum(one: int, two: int) -> int" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_an_expiry_of_its_own(registry: Start) -> None:
     started = registry()
     target = parse_target(started.target(options="?expiry=2"))
@@ -199,6 +200,7 @@ def test_an_expiry_of_its_own(registry: Start) -> None:
     wait_until(there_again)
 
 
+@pytest.mark.slow
 def test_servers_of_several_registries_are_joined(
     fake: Fake, registry: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -256,6 +258,7 @@ GARBAGE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", GARBAGE)
 def test_an_invalid_answer_is_reported_and_the_list_stays(
     fake: Fake, tmp_path: Path, kind: str
@@ -301,6 +304,7 @@ def test_unreadable_entries_are_ignored_with_one_warning(
     assert "tcp@10.0.0.1:1" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_silent_registry_causes_a_timeout(tmp_path: Path) -> None:
     silent = socket.create_server(("127.0.0.1", 0))
     target = f"http://127.0.0.1:{silent.getsockname()[1]}/_tinyrpc_/registry"

@@ -160,6 +160,7 @@ def test_engine_and_adapter_survive_an_expiry(zookeeper: ZooKeeperCluster, tmp_p
         client.close()
 
 
+@pytest.mark.slow
 def test_a_refused_connection_is_reported_without_log_lines(
     caplog: pytest.LogCaptureFixture, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -183,6 +184,7 @@ def test_a_refused_connection_is_reported_without_log_lines(
     assert capfd.readouterr().err == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "answer",
     [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\0\0\0\x25" + b"\xff" * 37, b"\0\0\0\x02ab"],
