@@ -459,6 +459,7 @@ def test_a_prompt_is_shown_without_the_end_of_its_line(capsys):
 
 PAUSING = """
 import os, time
+import pdb  # Its first import could block the loop for long, before any debugger runs.
 
 class Paused:
     async def debug(self):
@@ -486,15 +487,20 @@ def test_a_paused_service_is_neither_stuck_nor_lost_and_the_next_run_is_no_stran
             finally:
                 command.terminate()
 
+    def wait_for(text):
+        wait_until(lambda: text in log.read_text(), START_S, log.read_text)
+
     log = folder / "log"
     Path("paused.py").write_text(PAUSING)
     with running() as (command, client):
         process = psutil.Process(client.call("Paused.pid"))
+        # Another thread logs this, perhaps after the first call. It would end the prompt's line.
+        wait_for("registered address=")
         call = client.future("Paused.debug")
-        wait_until(lambda: log.read_text().endswith("Paused | (Pdb) "), START_S)
+        wait_for("Paused | (Pdb) ")
         threading.Event().wait(4)  # A loop counts as blocked after 2 s.
-        command.stdin.write(b"p value\n")
-        wait_until(lambda: "(Pdb) 41\n" in log.read_text())
+        command.stdin.write(b"p f'value is {value}'\n")
+        wait_for("value is 41")
         process.suspend()  # as the debugger of an IDE does
         threading.Event().wait(4)  # A server counts as lost after 3 s.
         process.resume()
@@ -504,7 +510,7 @@ def test_a_paused_service_is_neither_stuck_nor_lost_and_the_next_run_is_no_stran
         warnings = [each for each in log.read_text().splitlines() if "WARNING" in each]
         assert [each for each in warnings if "no answer in time; retrying" not in each] == []
         process.kill()  # A crash is still noticed long before the pause would end.
-        wait_until(lambda: "lost" in log.read_text(), START_S)
+        wait_for("lost")
     with running() as (_, client):
         assert client.call("Paused.pid") != process.pid
     assert "another cluster" not in caplog.text
