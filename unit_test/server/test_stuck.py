@@ -14,6 +14,7 @@ import pytest
 import libevrpc
 from libevrpc import RpcError, gil
 from libevrpc.protocols.http.messages import HttpRequest
+from libevrpc.server.monitoring import watch
 from libevrpc.server.monitoring.running import LISTED_MAX
 from libevrpc.server.server import parts_of
 
@@ -198,6 +199,26 @@ def test_a_blocked_loop_is_logged_once_and_its_other_tasks_are_not_blamed(world,
     assert place("Shop._read_table") in line
     stuck = [each for each in running(served) if each["state"] == "STUCK"]
     assert [functions(each) for each in stuck] == [["Shop._read_table", "Shop.block"]]
+
+
+@pytest.mark.parametrize("pause_s", [0, 60])
+@pytest.mark.parametrize("method", ["block", "lock"])
+def test_a_call_gets_time_to_end_after_a_debugger_and_a_pause_of_the_process(
+    world, shop, caplog, monkeypatch, method, pause_s
+):
+    served = shop()
+    monkeypatch.setattr(watch, "has_thread_in_debugger", lambda: True)
+    served.client.future(f"Shop.{method}", timeout_s=1)
+    world.advance(30)
+    loop = parts_of(served.server).threads.watch._loop  # noqa: SLF001
+    loop.post(lambda: threading.Event().wait(pause_s))  # No check runs in a paused process.
+    world.settle()
+    monkeypatch.setattr(watch, "has_thread_in_debugger", lambda: False)
+    world.advance(pause_s + watch.STUCK_AFTER_S - 1.1)
+    assert caplog.messages == []
+    world.advance(3)
+    [line] = caplog.messages
+    assert place(f"Shop.{method}") in line
 
 
 def test_probes_fail_while_all_workers_are_stuck(world, shop):

@@ -105,7 +105,7 @@ class StuckWatch:
         self._timer: Timer | None = None
         self._check_at_s = inf
         self._begun_s = -inf
-        self._debugged_s = -inf
+        self._debugger_left_s = -inf  # inf while a thread is in a debugger
         self._ping: _Ping | None = None
         self._calls: set[ServerCall] = set()  # the stuck ones
         self.failure = ""
@@ -192,8 +192,10 @@ class StuckWatch:
         ]
         self._plan(self._next_check_s(calls, bool(stuck), now_s))
         if (stuck or blocked_s) and has_thread_in_debugger():  # Other calls may wait for that one.
-            self._debugged_s = now_s
-        if now_s < self._debugged_s + STUCK_AFTER_S:  # The paused calls need time to end.
+            self._debugger_left_s = inf
+        else:  # The last check that saw the debugger may precede a pause of the whole process.
+            self._debugger_left_s = min(self._debugger_left_s, now_s)
+        if now_s < self._debugger_left_s + STUCK_AFTER_S:  # The paused calls need time to end.
             stuck, blocked_s = [], 0.0
         self._note(stuck, blocked_s, now_s)
 
