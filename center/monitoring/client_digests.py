@@ -67,9 +67,8 @@ class ClientDigestStore:
             self._bytes -= len(self._kept.pop(peer)[3]) + _ENTRY_BYTES
         self._dropped = {peer: at_s for peer, at_s in self._dropped.items() if at_s >= oldest_s}
 
-    def columns(self) -> ClientDigests:
-        """Return the digests as they travel between centers."""
-        now_s = monotonic_s()
+    def columns(self, now_s: float) -> ClientDigests:
+        """Return the digests as they travel between centers, with their ages at `now_s`."""
         with self._lock:
             if now_s >= self._sweep_s:
                 self._sweep(now_s)

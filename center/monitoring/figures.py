@@ -144,9 +144,9 @@ class Figures:
 
     def claims(self) -> tuple[list[Claim], int]:
         """Return the valid digests of the clients of all centers, and how many had no room."""
-        now_s = monotonic_s()
+        now_s = monotonic_s()  # Ages are compared, so all are taken at one instant.
         columns = [(now_s - e.at_s, e.answer.clients) for e in self._clients_of_others.values()]
-        columns.append((0.0, self.clients.columns()))
+        columns.append((0.0, self.clients.columns(now_s)))
         claims = []
         for identity, age_s, encoded in paced(newest_of(columns)):
             if (digest := decode_digest(encoded)) is not None:

@@ -312,7 +312,7 @@ class Overview:
             if certificate.get("x509_pem_cert") and not certifies_any(certificate, self._hosts):
                 figures.reports[:] = list(map(without_hidden_places, paced(figures.reports)))
             if request.with_clients:
-                figures.clients.CopyFrom(self.figures.clients.columns())
+                figures.clients.CopyFrom(self.figures.clients.columns(monotonic_s()))
             deferred.reply(figures)
 
         certificate, deferred = controller.auth_context(), controller.defer()
