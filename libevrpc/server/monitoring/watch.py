@@ -105,7 +105,7 @@ class StuckWatch:
         self._timer: Timer | None = None
         self._check_at_s = inf
         self._begun_s = -inf
-        self._debugger_left_s = -inf  # inf while a thread is in a debugger
+        self._debugger_left_s = -inf  # It is inf while the checks find a debugger.
         self._ping: _Ping | None = None
         self._calls: set[ServerCall] = set()  # the stuck ones
         self.failure = ""
@@ -141,9 +141,9 @@ class StuckWatch:
 
     def list_running(self, wanted: str = "") -> list[running.RunningCall]:
         """Return the rows of /rpcz, that of a blocked loop first."""
-        now_s = monotonic_s()
         runner = self._runner()
         calls = running.running_calls(self._hosts)
+        now_s = monotonic_s()  # It is read after the calls, so that no age is negative.
         pid = os.getpid()
         rows = running.list_running(calls, self._calls, runner, now_s, pid, wanted)
         if runner is not None and (blocked_s := round(self.look().blocked_s, 1)):
@@ -194,7 +194,7 @@ class StuckWatch:
         if (stuck or blocked_s) and has_thread_in_debugger():  # Other calls may wait for that one.
             self._debugger_left_s = inf
         else:  # The last check that saw the debugger may precede a pause of the whole process.
-            self._debugger_left_s = min(self._debugger_left_s, now_s)
+            self._debugger_left_s = min(self._debugger_left_s, monotonic_s())
         if now_s < self._debugger_left_s + STUCK_AFTER_S:  # The paused calls need time to end.
             stuck, blocked_s = [], 0.0
         self._note(stuck, blocked_s, now_s)
