@@ -7,11 +7,14 @@ import pytest
 from launch.centers import CenterCluster
 
 from libevrpc.cli.main import main
-from unit_test.center.chain import INCIDENTS, TOKEN, Chain, first_trouble, place_of
+from unit_test.center.chain import TOKEN, Chain, first_trouble, place_of
 from unit_test.support.pages import report, samples
 from unit_test.support.rpc import wait_until
 
 LIMIT_S = 30
+# The slow hop lets its calls expire. A server that is only several times slower than usual does not
+# stand out on a busy machine, so test_incidents.py tests that in virtual time.
+INCIDENTS = "deadlock", "blocked_loop", "late_hop", "stale_token", "canary", "overload"
 
 
 @pytest.mark.live
@@ -33,7 +36,7 @@ def test_six_incidents_in_a_browser(browser, tmp_path, capsys):
         groups = (each for chain in chains.values() for each in chain.servers.values())
         cluster.await_servers(*(server.address for group in groups for server in group))
         for chain in chains.values():
-            chain.shop(pause_s=0.1)
+            chain.shop()
 
         def counted_calls():
             rows = report(address, "/service?name=overload.Stock")["recent_calls"]
@@ -48,17 +51,23 @@ def test_six_incidents_in_a_browser(browser, tmp_path, capsys):
 
         wait_until(lambda: named() == guilty, LIMIT_S, lambda: f"{named()}, not {guilty}")
         assert samples(address)["center_service_faults_per_second", "canary.Stock"] > 0
+        for name in ("overload", "late_hop", "stale_token"):
+            chains[name].over.set()  # Their calls would slow down the steps below.
 
         def status(*options):
-            assert main(["status", address, *options]) == 0
-            return capsys.readouterr().out
+            return main(["status", address, *options]), capsys.readouterr().out
+
+        def names_stuck_server():
+            code, text = status()
+            return code == 0 and f"TROUBLE deadlock.Stock at {stuck}: stuck" in text
 
         def link():
-            return first_trouble(json.loads(status("--check", "--json")), "deadlock.")[1]
+            code, text = status("--check", "--json")
+            return code == 0 and first_trouble(json.loads(text), "deadlock.")[1]
 
         # All servers share this process, so on a busy machine they drop out of the map at times.
         stuck = guilty["deadlock"][1]
-        wait_until(lambda: f"TROUBLE deadlock.Stock at {stuck}: stuck" in status(), LIMIT_S, status)
+        wait_until(names_stuck_server, LIMIT_S, status)
         wait_until(lambda: link() == f"http://{stuck}/rpcz", LIMIT_S, status)
 
         browser.execute_cdp_cmd("Network.enable", {})
