@@ -17,6 +17,25 @@ LIMIT_S = 30
 INCIDENTS = "deadlock", "blocked_loop", "late_hop", "stale_token", "canary", "overload"
 
 
+def await_status_of_deadlock(address, stuck, capsys):
+    """Wait until `status` names the stuck server, and links to its running calls."""
+
+    def status(*options):
+        return main(["status", address, *options]), capsys.readouterr().out
+
+    def names_stuck_server():
+        code, text = status()
+        return code == 0 and f"TROUBLE deadlock.Stock at {stuck}: stuck" in text
+
+    def link():
+        code, text = status("--check", "--json")
+        return code == 0 and first_trouble(json.loads(text), "deadlock.")[1]
+
+    # All servers share this process, so on a busy machine they drop out of the map at times.
+    wait_until(names_stuck_server, LIMIT_S, status)
+    wait_until(lambda: link() == f"http://{stuck}/rpcz", LIMIT_S, status)
+
+
 @pytest.mark.live
 @pytest.mark.slow
 @pytest.mark.timeout(180)
@@ -54,21 +73,7 @@ def test_six_incidents_in_a_browser(browser, tmp_path, capsys):
         for name in ("overload", "late_hop", "stale_token"):
             chains[name].over.set()  # Their calls would slow down the steps below.
 
-        def status(*options):
-            return main(["status", address, *options]), capsys.readouterr().out
-
-        def names_stuck_server():
-            code, text = status()
-            return code == 0 and f"TROUBLE deadlock.Stock at {stuck}: stuck" in text
-
-        def link():
-            code, text = status("--check", "--json")
-            return code == 0 and first_trouble(json.loads(text), "deadlock.")[1]
-
-        # All servers share this process, so on a busy machine they drop out of the map at times.
-        stuck = guilty["deadlock"][1]
-        wait_until(names_stuck_server, LIMIT_S, status)
-        wait_until(lambda: link() == f"http://{stuck}/rpcz", LIMIT_S, status)
+        await_status_of_deadlock(address, guilty["deadlock"][1], capsys)
 
         browser.execute_cdp_cmd("Network.enable", {})
         headers = {"Authorization": f"Bearer {TOKEN}"}
