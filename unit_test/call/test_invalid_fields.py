@@ -217,7 +217,7 @@ def test_a_malformed_message_has_no_fields():
 @pytest.mark.live
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])
 def test_the_list_reaches_a_proxy_also_from_a_stream(rpc_serve, wire):
-    with RpcClient(rpc_serve(Catalog()).address, wire=wire, edition="0.4") as client:
+    with RpcClient(rpc_serve(Catalog()).address, wire=wire) as client:
         for product in ({"sku": "", "inStock": -1}, Product.model_construct(sku="", stock=-1)):
             with pytest.raises(RpcError) as caught:
                 client.proxy(Catalog).add(1, product)

@@ -428,7 +428,7 @@ def test_restarts_follow_a_link_to_the_next_release(tmp_path, monkeypatch, start
     current = tmp_path / "current"
     deploy(1)
     monkeypatch.setenv("PWD", str(current))
-    words = "model:Model", *ANY_PORT, "--processes", "2", "--edition", "0.4"
+    words = "model:Model", *ANY_PORT, "--processes", "2"
     program = start(*words, folder=current).listening()
     deploy(2)
     psutil.Process(program.process.pid).children()[0].kill()

@@ -87,7 +87,7 @@ def test_a_call_beyond_the_limit_waits_for_a_place_in_edition_0_4(site, protocol
         return text
 
     site.behaviour, seen, release = behaviour, queue.SimpleQueue(), threading.Event()
-    client = site.new_client(protocol, edition="0.4", calls_per_connection_max=1)
+    client = site.new_client(protocol, calls_per_connection_max=1)
     with client, ThreadPoolExecutor(2) as threads:
         first = threads.submit(call, "first")
         assert seen.get(timeout=WAIT_S) == "first"

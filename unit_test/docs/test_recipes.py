@@ -134,7 +134,7 @@ def load(folder, monkeypatch):
 
 @pytest.fixture
 def connect(stack):
-    return lambda address: stack.enter_context(RpcClient(address, edition="0.4", timeout_s=WAIT_S))
+    return lambda address: stack.enter_context(RpcClient(address, timeout_s=WAIT_S))
 
 
 @pytest.fixture
@@ -181,7 +181,7 @@ class Writer:
 def writer(request, database, load, start, rpc_serve, connect):
     if request.param == "threaded":
         return Writer(start(load("orders").server()), "Orders.place", "orders")
-    served = rpc_serve(load("shelves").Shelves(), edition="0.4")
+    served = rpc_serve(load("shelves").Shelves())
     return Writer(connect(served.address), "Shelves.add", "stock")
 
 
@@ -248,7 +248,7 @@ def test_cancelled_async_calls_roll_back_and_return_their_connections(writer, da
 def test_each_process_of_a_server_has_a_pool_of_its_own(database, spawn, stack):
     server = spawn("-m", "libevrpc", "serve", "orders:server", LIBEVRPC_SERVER_PROCESSES="2")
     stack.callback(server.end)
-    options = {"spread_processes": True, "timeout_s": WAIT_S, "edition": "0.4"}
+    options = {"spread_processes": True, "timeout_s": WAIT_S}
     client, calls = stack.enter_context(RpcClient(address_of(server), **options)), []
     with database.holding("LOCK TABLE orders"):
         while database.blocked() < 16:
@@ -393,7 +393,7 @@ def test_the_gateway_maps_every_status_and_hides_the_texts_of_failures(
         def place(self, item, count):
             raise RpcError(StatusCode[item], SECRET)
 
-    post = gateway(rpc_serve((Failing(), load("orders").Orders), edition="0.4").address)
+    post = gateway(rpc_serve((Failing(), load("orders").Orders)).address)
     shown = dict.fromkeys(["INVALID_ARGUMENT", "FAILED_PRECONDITION", "OUT_OF_RANGE"], 400)
     shown |= {"NOT_FOUND": 404, "ALREADY_EXISTS": 409, "ABORTED": 409}
     hidden = {"RESOURCE_EXHAUSTED": 503, "UNAVAILABLE": 503, "DEADLINE_EXCEEDED": 504}
@@ -416,7 +416,7 @@ def test_a_refusal_of_the_gateway_is_not_the_users_fault(
         (tmp_path / name).write_text(word * 8)
     monkeypatch.setenv("LIBEVRPC_CLIENT_TOKEN_FILE", str(tmp_path / "gateway.token"))
     rules = {"token_file": str(tmp_path / "server.token"), "allow": {}}
-    post = gateway(rpc_serve(load("orders").Orders(), edition="0.4", **rules).address)
+    post = gateway(rpc_serve(load("orders").Orders(), **rules).address)
     assert post("bolt") == (502, FAILED)
     assert logged.pop().startswith(refusal)
 
@@ -427,7 +427,7 @@ def test_the_gateway_answers_503_without_a_server(gateway):
 
 def test_the_gateway_passes_invalid_fields_on(load, rpc_serve, gateway):
     problem = "Input should be greater than 0"
-    post = gateway(rpc_serve(load("orders").Orders(), edition="0.4").address)
+    post = gateway(rpc_serve(load("orders").Orders()).address)
     detail = [{"loc": ["body", "count"], "msg": problem, "type": "value_error"}]
     assert post("bolt", 0) == (422, {"detail": detail})
 

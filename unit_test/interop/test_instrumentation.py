@@ -172,7 +172,7 @@ async def buy() -> float:
 @pytest.mark.parametrize("processes", ["1", "2"])
 def test_one_trace_spans_a_gateway_and_two_services(start, tmp_path, processes):
     def serve(name, **variables):
-        flags = "--edition", "0.4", "--listen", f"{HOST}:0", "--processes", processes
+        flags = "--listen", f"{HOST}:0", "--processes", processes
         out = start(name, AGENT, *CLI, "serve", f"shop:{name}", *flags, **variables)
         wait_until(lambda: "\n" in out.read_text(), START_S)
         return out, out.read_text().split()[2]

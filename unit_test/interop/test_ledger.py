@@ -118,13 +118,13 @@ class Site(ExitStack):
 
     def connect(self, target: str) -> RpcClient:
         state_dir = str(self.cluster.folder / "client")
-        client = RpcClient(target, timeout_s=WAIT_S, state_dir=state_dir, edition="0.4")
+        client = RpcClient(target, timeout_s=WAIT_S, state_dir=state_dir)
         return self.enter_context(client)
 
     def start(self, *addresses: str) -> None:
         services = [f"{SAMPLE}/ledger.py:{name}" for name in ("Usage", "Wallet")]
         for address in addresses:
-            flags = "--listen", address, "--registry", self.cluster.target(), "--edition", "0.4"
+            flags = "--listen", address, "--registry", self.cluster.target()
             words = "-m", "libevrpc", "serve", *services, *flags
             self.servers[address] = self.cluster.run_python(*words)
         for address in addresses:

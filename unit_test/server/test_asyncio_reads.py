@@ -472,7 +472,7 @@ def test_the_main_thread_makes_no_turn_that_a_signal_handler_could_interrupt(
 
 def test_a_program_that_has_only_set_the_edition_is_not_warned_of_a_signal(caplog):
     async def call_often():
-        server = RpcServer("127.0.0.1:0", edition="0.4")
+        server = RpcServer("127.0.0.1:0")
         server.add_object(Service())
         async with server, aio.RpcClient(server.address, timeout_s=WAIT_S) as client:
             while "has no effect" not in caplog.text:

@@ -69,7 +69,7 @@ def blocked_program(folder, flags=(), sets_executor=False, loop="uvloop", join_s
     with (
         (folder / "log").open("w") as log,
         subprocess.Popen(
-            [*command, "--edition", "0.4", *flags],
+            [*command, *flags],
             cwd=folder,
             env=os.environ | {"LOOP": loop, "JOIN_S": str(join_s)},
             stdout=subprocess.PIPE,

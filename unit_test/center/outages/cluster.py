@@ -94,7 +94,7 @@ class Caller:
         self.cluster, self.name, self.timeout_s = cluster, name, timeout_s
         self._started_s = monotonic_s()
         token_file = cluster.token_file(identity or name)
-        self.client = RpcClient(f"center://{CENTER}", edition="0.4", token_file=token_file)
+        self.client = RpcClient(f"center://{CENTER}", token_file=token_file)
         cluster.stack.enter_context(self.client)
 
     def start(self, service, method, timeout_s=None):
@@ -315,7 +315,6 @@ class Cluster:
             token_file=self.token_file(service.name, knows_all=True),
             allow={service.name: [*SERVICES, *CLIENTS]},
             admins=[ADMIN],
-            edition="0.4",
             asyncio_reads=False,
             drain_s=25,
         )

@@ -103,7 +103,7 @@ def test_every_scenario_also_runs_at_high_load():
 
 @pytest.mark.slow
 def test_with_one_of_two_servers_failing_at_most_42_percent_of_the_calls_fail():
-    results = compare(SCENARIOS["fails-80"], 2, [0], edition="0.4")
+    results = compare(SCENARIOS["fails-80"], 2, [0])
     assert len(results) == 6
     for each in results:
         assert each.baseline.failed / each.baseline.calls == pytest.approx(0.42, abs=0.01)
@@ -121,7 +121,7 @@ def test_a_client_does_not_leave_an_overloaded_server_for_one_that_fails():
 @pytest.mark.parametrize("name", AT_HIGH_LOAD)
 def test_at_high_load_edition_0_4_fails_few_calls(name):
     seeds = range(20 if name == "long-calls-80" else 1)
-    for each in compare(SCENARIOS[name], 2, seeds, clients=[50], edition="0.4"):
+    for each in compare(SCENARIOS[name], 2, seeds, clients=[50]):
         failed_max = TOLERANCE * each.baseline.failed
         failed_max += FAILING_SHARES.get(name, 0) * each.defaults.calls
         assert each.defaults.failed <= failed_max, each.setup[1:]
