@@ -3,8 +3,6 @@
 setuptools puts all of `build/lib` into a wheel, also modules that have long been renamed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

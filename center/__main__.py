@@ -1,7 +1,5 @@
 """The program `python -m center`: run one center."""
 
-from __future__ import annotations
-
 import argparse
 import functools
 import logging

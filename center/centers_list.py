@@ -6,8 +6,6 @@ has a public key or none has. With keys, a center accepts only connections of th
 keys. `#` starts a comment; an IPv6 host is in brackets. The order of the lines has no meaning.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import logging

@@ -4,8 +4,6 @@ A child process is the default. On threads of the program, a function that keeps
 longer than the leader's lease would end the leadership.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

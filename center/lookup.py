@@ -1,7 +1,5 @@
 """Resolve the names that a center listens on, and those of the servers that it dials."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket

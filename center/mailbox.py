@@ -1,7 +1,5 @@
 """Pass items from other threads to the thread of the node."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """How a center that is a process of its own gets and frees memory."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ waits for each thread that wants it. While thousands of clients connect, a ping 
 take longer than the leader's lease. So the threads with bulk work pause during the node's turns.
 """
 
-from __future__ import annotations
-
 import threading
 
 from libevrpc.clock import monotonic_s

@@ -19,8 +19,6 @@ look at the version. To be refused by them as newer, a growing file needs a cons
 each frame ends with the CRC-32 of all before it, which makes the CRC-32 of the whole RESIDUE.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ their list, `center-dial-N` connects to servers, `libevrpc-resolve-HOST` resolve
 `Mailbox`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
@@ -349,7 +347,7 @@ class Runner:
 
     def _make_planner(self) -> SlotPlanner:
         planner = SlotPlanner(
-            AssignmentKind(self._settings.assignment),
+            AssignmentKind.SLOTS,
             weights=WeightPolicy(slow_start_s=self._settings.slow_start_s),
             usage_of=self._figures.usage_of,
             unix_us=unix_us,

@@ -1,7 +1,5 @@
 """Collect and check what a center needs to start: options, files and environment."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass

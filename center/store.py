@@ -6,8 +6,6 @@ one, and a copy of the file is valid whenever it is made. The folder is locked w
 so that no two processes use it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

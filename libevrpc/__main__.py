@@ -1,7 +1,5 @@
 """Run the program as `python -m libevrpc`."""
 
-from __future__ import annotations
-
 import sys
 
 from libevrpc.cli.main import main

@@ -1,7 +1,5 @@
 """The two clocks that decisions are based on, which never jump, and the wall clock."""
 
-from __future__ import annotations
-
 import time
 
 from libevrpc.system import system

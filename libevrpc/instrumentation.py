@@ -1,7 +1,5 @@
 """The instrumentor that `opentelemetry-instrument` finds by its entry point."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 

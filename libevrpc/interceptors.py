@@ -1,7 +1,5 @@
 """Interceptors for clients and servers: a log, Prometheus metrics, OpenTelemetry spans."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import weakref

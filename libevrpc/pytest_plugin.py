@@ -1,7 +1,5 @@
 """The fixture `rpc_serve`. pytest loads this module in every run, so it imports little."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Protocol, Unpack

@@ -1,7 +1,5 @@
 """The clocks never go back; the fake one moves only by its methods."""
 
-from __future__ import annotations
-
 import pytest
 
 from libevrpc.clock import boottime_s, monotonic_s

@@ -1,7 +1,5 @@
 """Numbers, statuses and texts of errors."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

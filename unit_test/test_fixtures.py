@@ -1,7 +1,5 @@
 """The leak fixture sees what it must, and the pipes behave as connections do."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """The log queue: no thread waits for the sink, and lost lines are counted."""
 
-from __future__ import annotations
-
 import datetime
 import logging
 import os

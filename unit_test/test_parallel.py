@@ -1,7 +1,5 @@
 """How the processes of one run share the tests, and what the programs that they start keep."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

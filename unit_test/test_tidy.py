@@ -1,7 +1,5 @@
 """House rules that no other tool checks: each failure names the place and what to do instead."""
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import re

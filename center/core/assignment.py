@@ -11,8 +11,6 @@ given slots away for a while (`Loan`) gets those back before any others.
 ``ring``: each slot belongs to the first server of its ranking, whatever the previous table was.
 """
 
-from __future__ import annotations
-
 import heapq
 import struct
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Which services have changed from one served map to the next, and in what way."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum

@@ -9,8 +9,6 @@ A changed weight moves keys and so empties caches. Weights therefore stay as the
 unless a server fails or is busy, and unless its difference from the others is beyond chance.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Log why a center has no leader, and which other centers do not answer."""
 
-from __future__ import annotations
-
 from center.core.election import majority
 from center.core.events import Action, AskForList, Log, LogLevel
 from center.core.messages import State

@@ -5,8 +5,6 @@ not safe, since two centers can win in different rounds. So the winner then asks
 promise it a new epoch (`Candidacy`), and leads only with the promises of a quorum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """The interface of a node: its time spans, the events it takes, its actions and its status."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, fields
 from enum import Enum

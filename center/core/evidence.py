@@ -4,8 +4,6 @@ Old reports fade by the number of newer calls. A server with many calls is there
 last seconds, and one with few calls by a longer time.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """What a center keeps as a follower: the state of its leader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from center.core.events import RandomSource, Timing

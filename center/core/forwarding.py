@@ -1,7 +1,5 @@
 """Collect the reports of servers at a follower, and pack them for the leader."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ An estimate near a threshold would cross it at some random later time. So slots 
 some minutes after a change: a jump in the load of any server, or a drift from where it was left.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -6,8 +6,6 @@ for any server goes to one that is nearly empty. Without such a server it stays,
 leave.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

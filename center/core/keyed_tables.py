@@ -7,8 +7,6 @@ successor gets the same ones back (`succession.py`). `libevrpc/cluster/ownership
 of the hand-over.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping

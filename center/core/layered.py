@@ -1,7 +1,5 @@
 """An immutable mapping whose next version costs little more than its changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 __all__ = ["LayeredMap"]

@@ -1,7 +1,5 @@
 """The lease of a leader, which its pings extend."""
 
-from __future__ import annotations
-
 from center.core.election import majority
 from center.core.events import Timing
 

@@ -4,8 +4,6 @@ Loans live in the leader's memory. After an election, a server that returns gets
 rank it first on the hash ring, which are many of its former ones but not all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 

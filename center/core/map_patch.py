@@ -5,8 +5,6 @@ them. Its bytes are the msgpack array ``[head, removed, tables, edits]``, where 
 encoded `ClusterMap` of the changed rows.
 """
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The map as a center holds it: rows by address and tables by service, which patches replace."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from zlib import crc32

@@ -1,7 +1,5 @@
 """The registered servers, and which of them are alive: judged by the leader from their reports."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

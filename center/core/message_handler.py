@@ -1,7 +1,5 @@
 """Handle each message of another center, and return the answer and other actions."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any, assert_never, get_args
 

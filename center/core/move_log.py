@@ -1,7 +1,5 @@
 """Keep the recent moves of slots of the services with a declared key, for their pages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """How much longer than configured a center waits: for other centers, and for silent servers."""
 
-from __future__ import annotations
-
 import math
 
 from center.core.events import Action, Log, LogLevel, Timing

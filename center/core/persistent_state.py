@@ -1,7 +1,5 @@
 """The durable record during its changes: what is on disk, what is being written, what waits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

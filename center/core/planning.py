@@ -1,7 +1,5 @@
 """Turn changes of the servers into a patch of the map: first the weights, then the tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice

@@ -1,7 +1,5 @@
 """The maps of a leader, from their making to their commit."""
 
-from __future__ import annotations
-
 import math
 
 from center.core.election import Outcome, tally

@@ -1,7 +1,5 @@
 """The durable record of a center, and the versioned maps inside it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from center.core.map_patch import MapPatch

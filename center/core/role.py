@@ -1,7 +1,5 @@
 """The role of a center: it elects a leader, follows one or leads; and how the role changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from center.core.election import Candidacy, Election, Outcome, VotingRight, majority

@@ -1,7 +1,5 @@
 """When a leader plans: at once for changes of the servers, and in between for the weights."""
 
-from __future__ import annotations
-
 import math
 
 from center.core.events import Timing

@@ -6,8 +6,6 @@ the Sainte-Laguë method: a free slot goes to the server with the smallest (slot
 That figure does not depend on the other servers, so it can be kept in a heap.
 """
 
-from __future__ import annotations
-
 import heapq
 from array import array
 from bisect import insort

@@ -1,7 +1,5 @@
 """The map that a center serves, and the newer maps that clients and servers hold."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

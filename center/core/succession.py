@@ -4,8 +4,6 @@ A rolling deploy then moves each key once if it starts the new server first, and
 The slots stay together, so the load stays as even as it was. This is kept in the leader's memory.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple

@@ -7,8 +7,6 @@ A suspected server keeps its slots. A draining server loses them, and gets the s
 it resumes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ A server's weight is the configured one, times the factor that its reports call 
 times its progress in the slow start.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Mapping

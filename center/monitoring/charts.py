@@ -4,8 +4,6 @@ Each center sums the rates of its own servers by service. So a report is decoded
 and the other centers' work grows with the number of services.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Keep what clients report of their own calls. It is their claim, and only pages show it."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The servers that have left their services, and whether they stopped or crashed."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Ask the other centers for the figures of their servers, at their ports for clients."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Put the measured facts of a row of trouble into sentences. None of them names a cause."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 

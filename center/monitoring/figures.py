@@ -1,7 +1,5 @@
 """Keep the metrics that servers report for weights and pages, and recent deregistrations."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The elections and the changes of the map that a center has seen since its start."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What a center shows of services with a declared key: loads, moves, and slots without a server."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

@@ -6,8 +6,6 @@ label is in that row. Arrows bend only in the empty gaps between columns, so the
 a box or a label.
 """
 
-from __future__ import annotations
-
 from bisect import bisect, insort
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

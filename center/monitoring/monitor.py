@@ -1,7 +1,5 @@
 """What a center shows at /cluster, /service, /targets and /metrics."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Find the share of keys that have another owner in the next version of a table."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Sequence
 from itertools import islice

@@ -4,8 +4,6 @@ A server reports to one center. So that each center can show all, and the leader
 thread `center-overview` asks the others for their figures. Nothing here is stored or committed.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

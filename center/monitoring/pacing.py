@@ -1,7 +1,5 @@
 """Keep work on the whole fleet from delaying the threads that handle a change."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Draw services and the calls between them as inline SVG, styled by `.map` in report.css."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Sequence
 from html import escape

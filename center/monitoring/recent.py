@@ -1,7 +1,5 @@
 """Remember recent events, and find the newest ones without looking at the others."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import OrderedDict

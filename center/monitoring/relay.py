@@ -5,8 +5,6 @@ direct link. The center reads the page instead, and tells the server for whom. I
 because a server's scripts must not run as those of the center.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Callable

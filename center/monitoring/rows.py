@@ -1,7 +1,5 @@
 """The states of servers as the pages name them, and the servers that differ between two maps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import attrgetter
 from typing import NamedTuple

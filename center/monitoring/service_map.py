@@ -1,7 +1,5 @@
 """The map of the services: who calls whom, summed from the digests of all servers and clients."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Tell expiries whose timeouts are shorter than calls usually take from those of late calls."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from center.monitoring.client_digests import client_name

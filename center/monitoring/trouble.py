@@ -4,8 +4,6 @@ Servers and callers report findings; see libevrpc/registry/backends/center/sympt
 groups those that describe the same calls, and `facts` writes their text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from math import inf

@@ -1,7 +1,5 @@
 """Log when the leader begins and ceases to adjust the weight of a server."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 A healthy cluster costs little here, because most indexes are made only for a finding.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Keys have 32 bytes here, and 64 hexadecimal digits in files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Decide who may change the map, by the rules of the setting `register`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

@@ -4,8 +4,6 @@ A center connects only to the host that a report came from. Otherwise, any progr
 could have the center probe ports of other machines, and read the result from the map.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket

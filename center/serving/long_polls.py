@@ -1,7 +1,5 @@
 """The clients that wait for a change of their service: when they are answered, and with what."""
 
-from __future__ import annotations
-
 import math
 import queue
 import threading

@@ -5,8 +5,6 @@ gets its number with the part, and returns it to ask for a patch. The number is 
 process knows it. A stamp would not do: after disks were restored, it may stand for two contents.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterable

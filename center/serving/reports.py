@@ -1,7 +1,5 @@
 """Take the reports of servers. One that repeats a registration skips most of the work."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, replace

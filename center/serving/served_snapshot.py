@@ -1,7 +1,5 @@
 """What a center serves at one moment, as an immutable snapshot that needs no lock."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ are answered by a thread of their own (`LongPolls`). The simulator calls the sam
 own clock and without that thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """Count the responses that wait for clients to read them, and find the clients that do not read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from libevrpc.server.subscriptions import Subscriber

@@ -1,7 +1,5 @@
 """The lists of servers that a center's xDS clients get, each encoded once for all of them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field

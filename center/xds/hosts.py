@@ -1,7 +1,5 @@
 """Keep the IP addresses of the hosts that servers announce by name."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import Callable, Collection

@@ -4,8 +4,6 @@ All three have the service's name. The listener routes every call to the cluster
 refers to the assignment, which lists the servers. Only the assignment ever changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

@@ -4,8 +4,6 @@ All of its state belongs to the asyncio loop of the center's server. A task for 
 its requests. Changes are sent by one callback for all streams, so that no task has to be woken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

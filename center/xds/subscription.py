@@ -4,8 +4,6 @@ A type of resource has at most one response that the client has not acknowledged
 skips the lists that are outdated meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from functools import lru_cache

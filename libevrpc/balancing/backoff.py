@@ -1,7 +1,5 @@
 """Exponential back-off with jitter, and the source of random numbers that callers pass in."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The simple balancers, and the names of all built-in ones."""
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect
 from collections.abc import Mapping, Sequence

@@ -8,8 +8,6 @@ A ping proves that the server can be reached, not that its handlers answer. So a
 good ping closes the breaker on trial only: the next failure opens it again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 NEVER_S = float("inf")

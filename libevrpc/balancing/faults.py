@@ -4,8 +4,6 @@ Some errors are recognised by their text. Released servers and those of other pr
 else that sets them apart.
 """
 
-from __future__ import annotations
-
 import re
 
 from libevrpc.errors import Errno, RpcError, StatusCode

@@ -4,8 +4,6 @@ A call that a handler makes inherits the deadline of that handler's caller, whic
 than a healthy server needs. Its time-out alone is therefore no evidence against the server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from math import inf
 

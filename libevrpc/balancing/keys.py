@@ -4,8 +4,6 @@ An order skips the endpoints that are not marked as usable, without looking at e
 do not change the order of the others, so all clients agree on a key's substitute.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush

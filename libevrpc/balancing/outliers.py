@@ -4,8 +4,6 @@ The breaker judges each server alone, so it cannot count errors of handlers or l
 may be normal for the service.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from math import inf

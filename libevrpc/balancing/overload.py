@@ -1,7 +1,5 @@
 """The balancing of Lars: idle hosts take turns, and overloaded ones get only probes."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable, Iterable
 from heapq import heappop, heappush

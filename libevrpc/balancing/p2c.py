@@ -1,7 +1,5 @@
 """The balancers that take the better of two endpoints."""
 
-from __future__ import annotations
-
 from bisect import bisect, bisect_left
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence

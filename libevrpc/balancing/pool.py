@@ -1,7 +1,5 @@
 """A group of endpoints that keeps track of those below their limit."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
 

@@ -5,8 +5,6 @@ slot (see ``center.core.assignment``). The order of the backups is a consistent 
 client computes for itself.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from array import array

@@ -3,8 +3,6 @@
 Earlier clients refuse a map with another column, but ignore a tag that they do not know.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """`batched`: the mark of a handler that takes the items of several calls at once."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence, Set
 from contextvars import ContextVar

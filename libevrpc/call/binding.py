@@ -1,7 +1,5 @@
 """`Binding`: runs an engine on a transport, for any number of threads."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Sized

@@ -1,7 +1,5 @@
 """The deadlines of the calls in flight on one connection. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from heapq import heapify, heappop, heappush
 from math import inf

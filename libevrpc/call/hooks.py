@@ -1,7 +1,5 @@
 """Marks for the methods of a served object that run when a process starts or stops serving."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

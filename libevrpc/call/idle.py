@@ -1,7 +1,5 @@
 """Wait until a server has no more calls, in its own process or from another one."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The declared key of a service: where a request has it, and the bytes that choose its slot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from operator import itemgetter

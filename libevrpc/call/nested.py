@@ -1,7 +1,5 @@
 """Nested calls: what a handler's own calls leave behind, for errors and for the map of services."""
 
-from __future__ import annotations
-
 import re
 import threading
 from typing import NamedTuple

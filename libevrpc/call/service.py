@@ -1,7 +1,5 @@
 """`service`: the mark of a class whose annotations are its contract."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, overload

@@ -5,8 +5,6 @@ copy of its starter's context. A shared pool's thread would then send the metada
 of the call that happened to start it with the work of all other callers.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

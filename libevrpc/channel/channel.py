@@ -1,7 +1,5 @@
 """A channel: the calls of one client to one endpoint, over connections that come and go."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

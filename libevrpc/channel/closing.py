@@ -4,8 +4,6 @@ The kernel goes on sending after a close, but only until the server sends someth
 feedback or a hello. That resets the connection, and the server loses what it has not read yet.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Connect, and shake hands if the server answers before the first request, as TinyRPC's does."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Heartbeats: how a client keeps a connection alive, and finds a server that is silent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 from math import inf

@@ -30,8 +30,6 @@ thread slept, its call is removed, and it hands over if it was the reader. If it
 may be half changed, so the connection ends and all sleeping callers are woken.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable, Sized

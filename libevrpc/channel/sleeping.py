@@ -6,8 +6,6 @@ So the main thread sleeps in steps. `signal.set_wakeup_fd` would avoid them, but
 one such descriptor, and a call must not take it from the program.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`Unanswered`: the one-way requests and raw streams of a connection, which no reply confirms."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from math import inf

@@ -3,8 +3,6 @@
 Pure; `PendingCalls` holds a lock, reads the clock and sends the requests.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sized
 

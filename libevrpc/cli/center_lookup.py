@@ -1,7 +1,5 @@
 """Find services and their servers at centers. Only a `center://` target imports this module."""
 
-from __future__ import annotations
-
 import argparse
 
 from libevrpc.cli.centers import ask_map, services_of

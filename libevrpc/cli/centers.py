@@ -1,7 +1,5 @@
 """Requests to the centers of a target: their status and their map of services."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress

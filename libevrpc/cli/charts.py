@@ -1,7 +1,5 @@
 """Draw the figures of `libevrpc bench`, as text and as SVG."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
 

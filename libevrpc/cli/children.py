@@ -1,7 +1,5 @@
 """`Child`: a process that `serve --reload` or `dev` starts, and that ends with them."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The client of a command, with the options that its command line gives."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

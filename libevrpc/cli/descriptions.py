@@ -1,7 +1,5 @@
 """Descriptions of services and methods: from the server itself, or from a .proto file."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Find the service of a call in the registry of its target, by its full or its short name."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Choose and run a command of the `libevrpc` program."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

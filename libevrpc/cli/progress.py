@@ -1,7 +1,5 @@
 """Show a progress bar on standard error, if that is a terminal."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

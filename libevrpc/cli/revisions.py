@@ -1,7 +1,5 @@
 """Copies a revision of a Git repository to a folder, and lets a process import from that copy."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Loads and runs the server of `libevrpc serve`. On Linux, `serving_processes` adds to this."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Ask many servers the same question at once."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor

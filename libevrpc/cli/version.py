@@ -1,7 +1,5 @@
 """The option `--version`: the release, the data plane, and the GIL of a free-threaded Python."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import warnings

@@ -1,7 +1,5 @@
 """Finds the versions of services that a target's servers, a module or a saved description have."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Iterable, Iterator

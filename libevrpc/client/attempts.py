@@ -15,8 +15,6 @@ from any state. Each try is reported to the router once, by `after` or by `aband
 a failed one.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Sized

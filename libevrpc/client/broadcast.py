@@ -1,7 +1,5 @@
 """One call to all servers of a service at once."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Sized

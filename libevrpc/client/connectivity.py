@@ -1,7 +1,5 @@
 """`Connectivity`: whether a service has a connected server, and connecting without a call."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from enum import IntEnum

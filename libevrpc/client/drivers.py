@@ -4,8 +4,6 @@
 end it. The one that claims `on_end` wins, and stops the other tries and pauses.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable, Sized

@@ -1,7 +1,5 @@
 """All that a call needs beside its request, and the one function that reads it from arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import floor, inf

@@ -4,8 +4,6 @@ An *action* makes a call from its options and its encoded request. It runs again
 interceptor of a unary call yields again.
 """
 
-from __future__ import annotations
-
 import contextvars
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """`ProcessResolver`: lists the processes of each server in place of its shared port."""
 
-from __future__ import annotations
-
 import enum
 import errno
 import logging

@@ -19,8 +19,6 @@ retry budget and the throttle, so a `Decision` only says what it takes from them
 that out. If one of them refuses, `Attempts` notes that in the `Terms` and calls `decide` again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sized
 from dataclasses import dataclass, replace
 from enum import Enum, auto

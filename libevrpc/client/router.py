@@ -1,7 +1,5 @@
 """Where the calls of one service go: its endpoints, their channels, and the choice among them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Collection
 from dataclasses import replace

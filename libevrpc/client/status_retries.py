@@ -1,7 +1,5 @@
 """Retries that a program asks for by status, as in the `retryPolicy` of gRPC's service config."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """`WrappingResolver`: the base of resolvers that ask the servers of another resolver's list."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The centers that a server or client asks, and the answers and actions common to both. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ attribute of all servers, which keeps it small: 1000 servers with 16384 slots fi
 maps give equal bytes.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterator, Sequence

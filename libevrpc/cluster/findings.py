@@ -1,7 +1,5 @@
 """What servers, clients and centers share about trouble: its kinds, its limits and its words."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import StrEnum
 

@@ -24,8 +24,6 @@ that returns gets its clients back one after the other, and a center that one cl
 delays nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import assert_never

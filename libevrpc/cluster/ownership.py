@@ -19,8 +19,6 @@ Holds are in the map, so they survive elections. Nobody else serves a slot until
 answered, so a server may skip any map.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping

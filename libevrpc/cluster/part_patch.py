@@ -9,8 +9,6 @@ the msgpack array ``[head, size, seats, blocks]``:
 * blocks: pairs of an offset into the table's owners, and the bytes that stand there now.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -3,8 +3,6 @@
 It has a file of its own, since earlier versions refuse a stored map with a further field.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgpack

@@ -1,7 +1,5 @@
 """Measure the load of the slots of a service with a declared key, for the leader and for pages."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import struct

@@ -1,7 +1,5 @@
 """What a server has done between two reports: the figures from which its weight is computed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple

@@ -1,13 +1,11 @@
 """The settings of a center."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import ClassVar, get_args
+from typing import ClassVar
 
 from libevrpc.config import rules
 from libevrpc.config.base import Settings
-from libevrpc.config.choices import Assignment, ClientCert, LogLevel, PortTls, Security
+from libevrpc.config.choices import ClientCert, LogLevel, PortTls, Security
 from libevrpc.config.rules import require
 
 VOTE_RETRY_MIN_S = 0.1
@@ -75,9 +73,6 @@ class CenterSettings(Settings):
     )
     suspect_max_s: float = rules.center_span(
         60.0, "maximum time for which silent servers are kept as suspects"
-    )
-    assignment: Assignment = rules.setting(
-        "slots", "how virtual nodes are assigned to servers", choices=get_args(Assignment)
     )
     key_file: str = rules.setting(
         "", "file with this center's secret key, needed if the centers list has public keys"

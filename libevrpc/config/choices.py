@@ -2,7 +2,6 @@
 
 from typing import Literal
 
-Assignment = Literal["slots", "ring"]
 BalancerName = Literal["p2c", "round_robin", "random", "weighted", "vnode", "lars"]
 """The built-in balancers; a program may pass a class of its own instead."""
 ClientCert = Literal["auto", "required", "optional", "off"]

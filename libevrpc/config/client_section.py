@@ -1,7 +1,5 @@
 """The settings of a client together with its target."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from libevrpc.config import rules

@@ -3,8 +3,6 @@
 No secret may appear in a log, an error text or a `repr`, neither here nor in the callers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,12 +1,8 @@
 """Values that follow from the settings of servers, clients and centers alike."""
 
-from __future__ import annotations
-
-import dataclasses
 from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
-    from libevrpc.config.base import Settings
     from libevrpc.config.center_settings import CenterSettings
     from libevrpc.config.client_settings import ClientSettings
     from libevrpc.config.server_settings import ServerSettings
@@ -17,12 +13,6 @@ def requested_keep_bytes(settings: ServerSettings | ClientSettings) -> int | Non
     if "keep_freed_bytes" in settings._given_names_():
         return settings.keep_freed_bytes
     return None
-
-
-def is_set_by_user(settings: Settings, name: str) -> bool:
-    """Return True if a setting was given, even its default, or has another value."""
-    default = next(each.default for each in dataclasses.fields(settings) if each.name == name)
-    return name in settings._given_names_() or getattr(settings, name) != default
 
 
 def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:

@@ -5,8 +5,6 @@ comment may also follow a value after a blank; a value that contains ` #` or ` ;
 There are no continuation lines and no interpolation. `configparser` keeps no line numbers.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable, Mapping

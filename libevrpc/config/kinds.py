@@ -3,8 +3,6 @@
 A kind is imported at its first look-up, because making its dataclass takes milliseconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from importlib import import_module
 

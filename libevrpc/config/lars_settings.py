@@ -1,7 +1,5 @@
 """The settings of the agent, the route service and the reporter of Lars."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, get_args
 

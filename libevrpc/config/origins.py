@@ -1,7 +1,5 @@
 """Reads the origins of web pages, as the setting `cors_origins` names them."""
 
-from __future__ import annotations
-
 import re
 
 _ORIGIN = re.compile(r"([a-z][a-z0-9+.-]*)://([a-z0-9._-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?/?")

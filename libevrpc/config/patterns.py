@@ -1,7 +1,5 @@
 """Read and match rules of the form ``pattern=value``, which servers and centers share."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

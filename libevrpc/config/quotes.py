@@ -1,7 +1,5 @@
 """Remove the quotes and the comment from a value of an ini file or of a variable."""
 
-from __future__ import annotations
-
 import re
 
 _QUOTED = "\"[^\"]*\"|'[^']*'|\u201c[^\u201c\u201d]*\u201d|\u2018[^\u2018\u2019]*\u2019"

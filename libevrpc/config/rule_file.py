@@ -1,7 +1,5 @@
 """`RuleFile`: takes changed access rules from the ini file of a running server or center."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Find what a misspelt name may have meant, for the "did you mean" of error texts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 _OTHER_WORDS_FOR_LISTEN = ("addr", "address", "bind", "host", "port")

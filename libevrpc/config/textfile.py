@@ -1,7 +1,5 @@
 """Read text files in UTF-8, or in another Unicode encoding that their first bytes name."""
 
-from __future__ import annotations
-
 import codecs
 import os
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Converts bytes to and from base64, for JSON. Pure."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from typing import Any
 

@@ -4,8 +4,6 @@ They hand their own memory over, and the socket can write into it. Their size fo
 arrived: a header alone must not make its receiver allocate what it announces.
 """
 
-from __future__ import annotations
-
 import re
 import weakref
 from io import BytesIO

@@ -4,8 +4,6 @@ JSON has no bytes, and a text does not show whether it is base64, so only a hint
 `conversion`, this module takes any hint, and neither checks nor changes any other value.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterable, Callable, Iterable, Mapping
 from functools import lru_cache

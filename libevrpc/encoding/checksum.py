@@ -4,8 +4,6 @@ Fast with the `crc` extra. Without it a table in pure Python checks short bodies
 refused: at a tenth of a microsecond a byte, they would block the loop thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import Final

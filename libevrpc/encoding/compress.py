@@ -3,8 +3,6 @@
 Snappy is in its raw format, without frames, as brpc writes it (policy/snappy_compress.cpp).
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """Reads type hints from functions and classes, and writes them as a programmer would. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Writes protobuf descriptors as .proto text and as example requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Any

@@ -3,8 +3,6 @@
 Only what is stable between releases of protobuf: descriptors and `message_factory`.
 """
 
-from __future__ import annotations
-
 import re
 from codecs import BOM_UTF8
 from collections.abc import Callable

@@ -5,8 +5,6 @@ values are counted before they are created. Nearly every message is too short to
 is not counted.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

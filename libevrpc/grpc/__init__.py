@@ -7,8 +7,6 @@ installation.py puts them into the module `grpc`, for `install` and `libevrpc ru
 the private names of grpcio that programs and libraries rely on.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

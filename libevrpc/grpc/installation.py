@@ -4,8 +4,6 @@ This module imports no server and no client. A program may import `grpc` and nev
 gevent must be able to patch `ssl` and `threading` afterwards.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import sys

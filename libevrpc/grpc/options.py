@@ -1,7 +1,5 @@
 """What the options of servers and of channels have in common: their form, and messages' limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -5,7 +5,6 @@ Each class names its users. No other module refers to these names, except `_meth
 """
 
 # ruff: noqa: SLF001
-from __future__ import annotations
 
 import contextvars
 import sys

@@ -6,8 +6,6 @@ overload queues are a balancer (libevrpc/balancing/overload.py). The frames are 
 libevrpc/protocols/lars/, and `lars://` targets in libevrpc/registry/backends/lars/.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

@@ -4,8 +4,6 @@ Each of its three UDP loops owns the modules of its port. Two more loops keep th
 route service and a reporter.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

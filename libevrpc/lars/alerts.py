@@ -1,7 +1,5 @@
 """The reporter's thresholds: one alert for each episode in which a module is above one. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Six tables have the names and columns of Lars (base/sql/lars_dns.sql there), so 
 and its scripts can be used. RouteAudit and ServerCallHistory are additions, and may be missing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

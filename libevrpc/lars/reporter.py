@@ -1,7 +1,5 @@
 """The reporter: receives the counts of agents on one loop, and stores them on writer threads."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections import Counter

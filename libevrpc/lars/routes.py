@@ -4,8 +4,6 @@ Routes have several sources, the database and any registries. Each has a thread 
 table and swaps it in, so that no loop ever waits for a source.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Routes from a registry: the servers with a tag ``lars=MODID.CMDID``, of whatever service."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from functools import partial

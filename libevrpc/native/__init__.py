@@ -16,8 +16,6 @@ retries. If memory runs out during a read or a reply, only that connection ends.
 compares the two implementations.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

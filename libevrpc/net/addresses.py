@@ -5,8 +5,6 @@ They are written ``host:port``, ``[v6]:port`` or ``unix:///path``; TinyRPC's ``t
 resolves a name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

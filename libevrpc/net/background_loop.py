@@ -4,8 +4,6 @@ It opens connections, runs futures, sends heartbeats and reads idle connections.
 an open connection does without it: its own thread sends and reads.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

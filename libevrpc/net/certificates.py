@@ -1,7 +1,5 @@
 """Read when certificates end. `ssl` shows the dates of a peer's certificate, but not of our own."""
 
-from __future__ import annotations
-
 import binascii
 import contextlib
 import os

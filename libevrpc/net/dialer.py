@@ -6,8 +6,6 @@ endpoint and needs a thread only to look its name up.
 Each failure is an `OSError` whose `strerror` says what failed, without the endpoint's address.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

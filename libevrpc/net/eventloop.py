@@ -4,8 +4,6 @@ Other threads reach a loop by `post` alone. The methods marked "Loop thread only
 the thread that runs the loop: its own, or one to which it was handed over (see `poller`).
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Warn of a certificate that is near its end or has expired, and show both instants as metrics."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Listening sockets: bind them, and accept connections on the dispatch thread of a server."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

@@ -1,7 +1,5 @@
 """A long message whose parts are sent without being joined. Pure: codecs make it."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, cast
 

@@ -5,8 +5,6 @@ thread that *claims* this ticket is the next owner. A worker that runs a loop le
 each job, so that the loop's own thread, which stands by, can take over if the job blocks.
 """
 
-from __future__ import annotations
-
 import queue
 import select
 import sys

@@ -1,7 +1,5 @@
 """Open a tunnel through an HTTP proxy with CONNECT (RFC 9110, 9.3.6)."""
 
-from __future__ import annotations
-
 import re
 import socket
 from base64 import b64encode

@@ -5,8 +5,6 @@ The system's resolver cannot be interrupted and may take half a minute: getaddri
 thread with other work calls it, and a thread that needs the answer waits for a limited time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

@@ -1,7 +1,5 @@
 """A thread for occasional work that would block a loop."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

@@ -7,8 +7,6 @@ An interval that the program sets meanwhile stays in effect, but `sys.getswitchi
 the short one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

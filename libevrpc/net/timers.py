@@ -1,7 +1,5 @@
 """A heap of timers. Pure: it neither reads a clock nor sleeps; its owner does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from heapq import heapify, heappop, heappush
 from math import inf

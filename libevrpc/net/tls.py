@@ -4,8 +4,6 @@
 forbids (openssl-threads(7)), and it keeps decrypted bytes that epoll does not report.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

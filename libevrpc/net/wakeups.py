@@ -1,7 +1,5 @@
 """What one thread sleeps on until another thread wakes it."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from functools import partial

@@ -3,8 +3,6 @@
 The level is INFO, or WARNING for failures. All lines of one call have the same number.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """OpenTelemetry's batch processors in the child processes of a server."""
 
-from __future__ import annotations
-
 import sys
 import weakref
 from typing import Any

@@ -1,7 +1,5 @@
 """Count failed calls by their kinds, for the digests that servers and clients send to centers."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from enum import StrEnum

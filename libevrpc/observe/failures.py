@@ -1,7 +1,5 @@
 """Log failures safely: without raising, and without a peer's control characters."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from traceback import TracebackException, format_exception_only

@@ -1,7 +1,5 @@
 """Metrics that are read from existing counters when Prometheus asks for them."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate

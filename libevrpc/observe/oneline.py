@@ -1,7 +1,5 @@
 """Write text for one line of a log or terminal: counts, and what users and peers have sent."""
 
-from __future__ import annotations
-
 CHARS_MAX = 1024
 """Longest text that is not cut."""
 

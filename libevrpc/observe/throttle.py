@@ -1,7 +1,5 @@
 """Limit how often a line is logged: once, then after a pause with the number of its causes."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from math import inf
 

@@ -1,7 +1,5 @@
 """How long a server waits for a message that is still arriving. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 from typing import Final

@@ -1,7 +1,5 @@
 """How the protocols share a server's port: each is recognized by its first bytes. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto

@@ -4,8 +4,6 @@ An engine has no socket, lock or timer. Its methods are *steps*, which a `Bindin
 lock. After each step the binding sends `data_to_send` and passes on `take_events`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Events are not frozen, because a frozen dataclass takes twice as long to define and to construct.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

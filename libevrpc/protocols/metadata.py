@@ -1,7 +1,5 @@
 """Converts between our metadata, a dict of texts, and gRPC's, which is a list of pairs. Pure."""
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Self

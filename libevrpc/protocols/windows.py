@@ -5,8 +5,6 @@ consumes in a round trip, and offers the sender a multiple of that, as Linux doe
 (tcp_rcv_space_adjust). A stream that is never read keeps the window that it began with.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ A server holds a `Registrar`, a client a `Resolver`. An adapter is a module of t
 library is reported when the client or server is made, and unused libraries are never loaded.
 """
 
-from __future__ import annotations
-
 import importlib
 import logging
 import queue

@@ -4,8 +4,6 @@
 because it cannot ask for HTTP/1.0, which streams need, and its time-out covers only a single read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import io

@@ -4,8 +4,6 @@
 "limit":0}``. Unknown keys are ignored; a known key with a wrong value makes the record invalid.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

@@ -11,8 +11,6 @@ They raise `SessionLost` if the session is gone with everything written in it: i
 new one is opened. A session whose `open` failed is replaced too.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Callable, Collection, Iterable

@@ -3,8 +3,6 @@
 A program runs without them too: one that cannot be read or written costs a warning.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

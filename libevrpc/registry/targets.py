@@ -5,8 +5,6 @@ a cluster of centers; ``zk://``, ``etcd://``, ``consul://`` and ``http://`` are 
 ``dns://`` is a name, ``file://`` a file, ``lars://`` a module at an agent. Options follow a ``?``.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Mapping

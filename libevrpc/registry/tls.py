@@ -4,8 +4,6 @@ A connection to a registry belongs to one thread, so it is an `ssl.SSLSocket`, w
 and kazoo can read. Connections to centers are those of calls; see `libevrpc/net/tls.py`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -4,8 +4,6 @@
 the steps out, on a thread of its own.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import threading

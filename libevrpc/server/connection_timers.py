@@ -5,8 +5,6 @@ timer of the loop: the session checks the limits four times in the shortest of t
 caller passes the time.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import floor, log2
 
@@ -35,8 +33,8 @@ class TimerLimits:
         stalled_write_s: replies wait, and the peer takes none of them.
         age_s: from accept until the connection is replaced.
         ping_s: nothing is sent; then the peer gets a ping, and stays connected.
-        progress_bytes: so much of an authenticated peer's message restarts `half_request_s`.
-        progress_restarts_handshake: it restarts `handshake_s` too.
+        progress_bytes: so much of an authenticated peer's message restarts `half_request_s` and
+            `handshake_s`.
         ping_timeout_s: from a ping that the peer has to answer until any byte arrives.
         age_grace_s: from the end of `age_s` until the connection is closed.
     """
@@ -49,7 +47,6 @@ class TimerLimits:
     age_s: float = 0.0
     ping_s: float = 0.0
     progress_bytes: float = _NEVER_S
-    progress_restarts_handshake: bool = False
     ping_timeout_s: float = 0.0
     age_grace_s: float = 0.0
 
@@ -132,8 +129,7 @@ class ConnectionTimers:
         self._partial_bytes += size
         if self._partial_bytes >= self.limits.progress_bytes:
             self.begin_partial(now_s)
-            if self.limits.progress_restarts_handshake:
-                self._opened_s = now_s
+            self._opened_s = now_s
 
     def needs_ping(self, now_s: float, sent_bytes: int, busy: bool) -> bool:
         """Return True if the peer should get a sign of life. Call once at every check.

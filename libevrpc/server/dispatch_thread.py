@@ -4,8 +4,6 @@ It reads no payload. A connection goes to the pool thread with the fewest, which
 through its pipe. No handler runs here, so its loop also has the timers that watch the others.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

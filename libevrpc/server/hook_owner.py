@@ -1,7 +1,5 @@
 """`HookOwner`: the hooks that start and stop together, and the context that they share."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import inspect

@@ -5,8 +5,6 @@ stays while a stop hook is pending, and the program finds it in `asyncio.all_tas
 waits for a hook, because a hook that cancelled or awaited that task would wait for itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -1,7 +1,5 @@
 """`Hooks`: what a program runs in each process before that serves, and after its last call."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import inspect

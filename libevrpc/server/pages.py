@@ -1,7 +1,5 @@
 """The list of services that a server shows over HTTP. Programs import `MethodPage` from here."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from libevrpc.config.server_settings import ServerSettings

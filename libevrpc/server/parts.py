@@ -1,7 +1,5 @@
 """`ServerParts`: makes the objects that do a server's work, and connects them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`Ports`: the addresses on which a server listens, and whether it may."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 

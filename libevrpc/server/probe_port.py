@@ -5,8 +5,6 @@ connection sends clients to other servers, and they may require a client certifi
 this class too.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import weakref

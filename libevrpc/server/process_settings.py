@@ -1,7 +1,5 @@
 """The settings of the whole process that running servers change, and the last one restores."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -1,7 +1,5 @@
 """`ProcessTable`: what the processes of one server know of each other, in shared memory."""
 
-from __future__ import annotations
-
 import mmap
 import os
 from collections.abc import Sequence

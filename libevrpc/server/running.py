@@ -1,7 +1,5 @@
 """Serve on the main thread until a signal arrives or the server is stopped."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

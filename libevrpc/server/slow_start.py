@@ -1,7 +1,5 @@
 """`StartWatch`: logs the start of a server if that takes long."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

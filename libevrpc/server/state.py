@@ -6,8 +6,6 @@ A stop can begin in any state. A start that fails before a hook has run or a por
 server new. In a process that the program forks, a server that has started counts as stopped.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import TYPE_CHECKING, Protocol
 

@@ -1,7 +1,5 @@
 """`SubscriptionServer`: the port of a center that pushes to gRPC's own clients. Not public."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator

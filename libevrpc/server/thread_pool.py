@@ -1,16 +1,13 @@
 """The thread pool: each thread runs a selector loop of its own and owns its connections."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Callable, Sequence
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.binding import Binding
-from libevrpc.config.derived import is_set_by_user, requested_keep_bytes
+from libevrpc.config.derived import requested_keep_bytes
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
@@ -47,8 +44,6 @@ _AFTER_ANY_TURN_S = 3600.0
 
 
 def _timer_limits(settings: ServerSettings) -> TimerLimits:
-    # Headers alone never count as progress, so their limit is one on the total time.
-    progress_bytes = max(PROGRESS_BYTES, settings.header_bytes_max)
     return TimerLimits(
         handshake_s=settings.handshake_timeout_s,
         half_request_s=settings.half_request_timeout_s,
@@ -57,10 +52,8 @@ def _timer_limits(settings: ServerSettings) -> TimerLimits:
         stalled_write_s=settings.stalled_write_timeout_s,
         age_s=settings.connection_age_max_s,
         ping_s=settings.ping_interval_s,
-        progress_bytes=inf
-        if is_set_by_user(settings, "half_request_timeout_s")
-        else progress_bytes,
-        progress_restarts_handshake=not is_set_by_user(settings, "handshake_timeout_s"),
+        # Headers alone never count as progress, so their limit is one on the total time.
+        progress_bytes=max(PROGRESS_BYTES, settings.header_bytes_max),
         ping_timeout_s=settings.ping_timeout_s,
         age_grace_s=settings.connection_age_grace_s,
     )

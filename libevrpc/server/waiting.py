@@ -6,8 +6,6 @@ does happen when SIGCONT follows SIGTERM at once, as systemd sends them (systemd
 long wait, the main thread therefore sleeps on a pipe that Python writes to for each signal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import queue

@@ -1,7 +1,5 @@
 """All that differs between Linux, macOS and Windows. `base.py` describes the interface."""
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,7 +1,5 @@
 """`System`: what the library needs of an operating system, with the answers that most give."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

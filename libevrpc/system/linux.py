@@ -1,7 +1,5 @@
 """Linux: what it does better than other Unix systems."""
 
-from __future__ import annotations
-
 import sys
 
 assert sys.platform == "linux"  # mypy skips the rest for other systems

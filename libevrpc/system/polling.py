@@ -1,7 +1,5 @@
 """The two ways to wait for descriptors, and their replacements for systems that lack them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -4,8 +4,6 @@ The code for macOS follows Apple's documentation and has run only against stand-
 of a file, the count of unacknowledged bytes, and socket options after a reset.
 """
 
-from __future__ import annotations
-
 import sys
 
 assert sys.platform != "win32"  # mypy skips the rest for that system

@@ -5,8 +5,6 @@ count of unacknowledged bytes, the quick refusal of a closed loopback port, and 
 connection.
 """
 
-from __future__ import annotations
-
 import sys
 
 assert sys.platform == "win32"  # mypy skips the rest for other systems

@@ -1,7 +1,5 @@
 """Echo message 1, until SIGTERM."""
 
-from __future__ import annotations
-
 import argparse
 
 from echo_message_pb2 import EchoMessage

@@ -1,7 +1,5 @@
 """Send the next message as soon as the last one is echoed; print the rate of each connection."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Start the echo server on a free port, and measure it for two seconds."""
 
-from __future__ import annotations
-
 import sys
 
 from echo import echo

@@ -3,8 +3,6 @@
 python samples/mprpc_user/callee.py -i FILE
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import Any

@@ -3,8 +3,6 @@
 python samples/mprpc_user/caller.py -i FILE
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

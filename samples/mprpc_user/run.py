@@ -5,8 +5,6 @@ python samples/mprpc_user/run.py [--zookeeper HOST:PORT]
 Without a ZooKeeper the caller gets the callee's address.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import shutil

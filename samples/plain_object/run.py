@@ -1,7 +1,5 @@
 """Start the server on a free port, call it, stop it; exits 0 if every call was answered."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 python samples/tinyrpc_tcp/run.py
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

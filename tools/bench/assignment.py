@@ -3,8 +3,6 @@
 python tools/bench/assignment.py [--json]
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -3,8 +3,6 @@
 python tools/bench/choice.py [--balancer NAME]
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import time

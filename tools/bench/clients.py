@@ -5,8 +5,6 @@ python tools/bench/clients.py NAME HOST:PORT CONNECTIONS DEPTH SECONDS CHARACTER
 Prints one line of JSON, as `load call` does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -7,8 +7,6 @@ Each caller is a process of this interpreter, and makes one call at a time. The 
 and the figures are medians. Memory is the proportional set size of all processes of a server.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

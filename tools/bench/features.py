@@ -3,8 +3,6 @@
 Needs the extra `bench`. Servers are child processes of this program.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

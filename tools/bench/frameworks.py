@@ -12,8 +12,6 @@ others by their own clients. --against adds server and client of another checkou
 --brpc `echo_server` and `echo_client` of brpc's example multi_threaded_echo_c++, built there.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -12,8 +12,6 @@ cpu     One process runs the model of samples/embeddings on short texts. The fig
         short rounds, and start anew several times, since the model's speed differs by process.
 """
 
-from __future__ import annotations
-
 import argparse
 import heapq
 import http.client

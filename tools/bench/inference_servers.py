@@ -1,7 +1,5 @@
 """The servers of inference.py. Run as a program, this is mosec's: `KIND --address A --port P`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

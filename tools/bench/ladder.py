@@ -33,8 +33,6 @@ is "server", "client" or "both". Ratios are of costs: lower is better. "to_grpci
 the rung's rival, which the table names; for most rungs that is grpcio.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

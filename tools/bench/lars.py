@@ -1,7 +1,5 @@
 """Measure Lars: the agent and the TCP echo beside C, pushes, large tables, receive buffers."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

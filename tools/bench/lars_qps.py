@@ -1,7 +1,5 @@
 """Measure get_host and report as the qps tool of Lars does; thread i uses module (i + 1).1."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import threading

@@ -20,8 +20,6 @@ carries IP packets, so the kernel's congestion control takes part. A Python prog
 packets, and limits the fastest rows; the last column of `rates` shows how busy the link was.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Echo NumPy arrays, for `arrays` of network.py. A peer is "pyzmq", "grpc" or "prpc"."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Start the processes of network.py, give them orders, and read what they use."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -3,8 +3,6 @@
 A peer is "grpcio", or the protocol that `libevrpc.grpc` speaks: "grpc" or "prpc".
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import statistics

@@ -1,7 +1,5 @@
 """Put a slow link between a server and a client: a relay on loopback, or two namespaces."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import ExitStack
 

@@ -4,8 +4,6 @@ The bytes wait in pipes, into and out of which splice(2) moves references to the
 relay copies nothing. It acknowledges at once, so the ends see neither loss nor TCP's slow start.
 """
 
-from __future__ import annotations
-
 import fcntl
 import math
 import os

@@ -1,7 +1,5 @@
 """Run the server and the client with which network.py measures streams that are never read."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -3,8 +3,6 @@
 It does the work of the netem queue, which not every kernel has.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

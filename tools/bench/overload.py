@@ -4,8 +4,6 @@ Calls arrive at random, whether or not earlier ones were answered. A cell is the
 that succeed, as a share of the server's capacity. Needs the extra `bench`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

@@ -6,7 +6,6 @@ It runs in a folder with the generated stubs, the certificates and the token.
 # The generated modules exist only in that folder, and the handlers have the names of the .proto.
 # mypy: disable-error-code="import-not-found,misc"
 # ruff: noqa: N802
-from __future__ import annotations
 
 import asyncio
 import importlib

@@ -6,8 +6,6 @@ python tools/bench/servers.py NAME [--work echo|burn|block]
 its handlers, where it has such threads. The first line is `listening on HOST:PORT`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import socket

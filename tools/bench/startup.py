@@ -5,8 +5,6 @@
 The programs take turns, and each figure is a median. Both first calls go to the same server.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -1,7 +1,5 @@
 """The thrift service that thriftpy2's server and client share."""
 
-from __future__ import annotations
-
 import io
 
 from thriftpy2.parser import load_fp

@@ -1,7 +1,5 @@
 """The arguments and results of the calls that workloads.py measures."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import os

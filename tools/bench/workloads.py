@@ -8,8 +8,6 @@ share one core. The figures are medians of the rounds, in which the two framewor
 ratio is the median of the rounds' ratios, for server and client together. Below 1, libevrpc wins.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

@@ -6,8 +6,6 @@ import-linter's contract `acyclic_siblings` compares folders, not files: it repo
 file is part of, and misses those between a package and its own modules.
 """
 
-from __future__ import annotations
-
 import graphlib
 import sys
 

@@ -3,8 +3,6 @@
 As a plugin it can set pytest's exit status, and pytest's summary stays the last line.
 """
 
-from __future__ import annotations
-
 import configparser
 import io
 import json

@@ -5,8 +5,6 @@ Each metric also needs its row in the reference.
 python tools/checks/docs.py     exit 1 and one line for each name that is wrong
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

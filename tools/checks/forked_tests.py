@@ -3,8 +3,6 @@
 The calling process must import nothing of the project: each child then reads the current source.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

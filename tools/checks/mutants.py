@@ -7,8 +7,6 @@ tried in a copy of the work tree, without the data plane, against the tests that
 A MUTANT is the name of a survivor as printed, or FILE:LINE for all mutants of that line.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import difflib

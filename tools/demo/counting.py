@@ -1,7 +1,5 @@
 """Call the counters for each user in turn, and check every count that they return or save."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field

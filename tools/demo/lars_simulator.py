@@ -1,7 +1,5 @@
 """Get hosts from an agent and report made-up results; arguments and lines are those of Lars."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

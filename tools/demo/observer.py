@@ -4,8 +4,6 @@ Calls and replies are the client's own counts. Epochs, versions and servers are 
 centers, each of which is asked every 5 ms. The demo passes only the time and victim of each fault.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Show the demo: as a live table in a terminal with `rich`, else as plain lines."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

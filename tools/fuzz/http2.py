@@ -6,8 +6,6 @@ Each round has a seed of its own, and runs each trial of tools/fuzz/oracle once.
 with the command that repeats it, and the exit status is 1. The last line is JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

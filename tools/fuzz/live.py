@@ -1,7 +1,5 @@
 """Send damaged streams to a server process, and valid calls between them."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import subprocess

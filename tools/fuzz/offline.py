@@ -1,7 +1,5 @@
 """A server's connection without a socket, for the fuzzer and for tests of engines."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compare PRPC's `FrameCutter`, in C or in Python, with the general decoder."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

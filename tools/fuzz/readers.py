@@ -1,7 +1,5 @@
 """Run the engines of a server's protocols without sockets."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace

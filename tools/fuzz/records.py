@@ -3,8 +3,6 @@
 python tools/fuzz/records.py [--rounds N] [--seed N]
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Valid messages of each protocol, which the fuzzer damages."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from types import SimpleNamespace

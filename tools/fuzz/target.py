@@ -1,7 +1,5 @@
 """The server that is fuzzed: every protocol, a protobuf service and a plain object."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from dataclasses import dataclass, field

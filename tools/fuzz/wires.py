@@ -11,8 +11,6 @@ protobuf. It is printed with its stream, and the exit status is 1. The last line
 A new protocol needs one function in tools/fuzz/seeds.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

@@ -4,8 +4,6 @@ The docstrings decide. A member appears if it has a docstring and no leading und
 A constructor appears if the docstring of its class has an `Args` section.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import partial

@@ -6,8 +6,6 @@ protoc's Python output refuses every runtime older than the compiler, so the mod
 written here embed the serialized descriptor instead and build their classes from it.
 """
 
-from __future__ import annotations
-
 import argparse
 import ast
 import sys

@@ -5,8 +5,6 @@ describe. On the site they lie inside it, so links in both directions lose one s
 In the API reference, the path of a page in a docstring becomes a link to that page.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path

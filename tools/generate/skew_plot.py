@@ -3,12 +3,14 @@
 Usage: python tools/generate/skew_plot.py > docs/images/skew.svg
 """
 
-from __future__ import annotations
-
+import sys
+from pathlib import Path
 from random import Random
 
-from center.traffic.keyed import KeyedCluster
-from center.traffic.skew import Skew
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
+
+from traffic.keyed import KeyedCluster
+from traffic.skew import Skew
 
 SKEW, SEED, SPAN_S, STEP_S = Skew(5, 0.6), 3, 120, 5
 LEFT, TOP, WIDTH, HEIGHT, LOAD_MAX = 56, 34, 620, 240, 1.2

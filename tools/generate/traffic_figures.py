@@ -1,9 +1,7 @@
 """Summarise the traffic simulator's results in a Markdown table and a plot.
 
-Usage: python -m center.traffic --json | python tools/generate/traffic_figures.py PLOT.svg
+Usage: python tools/traffic --json | python tools/generate/traffic_figures.py PLOT.svg
 """
-
-from __future__ import annotations
 
 import json
 import math
@@ -11,8 +9,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from center.traffic.results import TOLERANCE
-from center.traffic.scenarios import SCENARIOS
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
+
+from traffic.results import TOLERANCE
+from traffic.scenarios import SCENARIOS
 
 Row = dict[str, Any]
 """One line of the simulator's output."""

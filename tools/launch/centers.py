@@ -1,7 +1,5 @@
 """Start centers and servers as processes, and send requests to the centers."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from collections.abc import Mapping, Sequence

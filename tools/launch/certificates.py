@@ -1,7 +1,5 @@
 """The files with which a launched registry serves TLS, and connections that it accepts."""
 
-from __future__ import annotations
-
 import http.client
 import ssl
 from dataclasses import dataclass

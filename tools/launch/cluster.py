@@ -1,7 +1,5 @@
 """Start and stop clusters of processes: the common part for centers, ZooKeeper and etcd."""
 
-from __future__ import annotations
-
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence

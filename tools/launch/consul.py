@@ -1,7 +1,5 @@
 """Start a Consul agent that is its own server."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Start clusters of Debian's etcd."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import shutil

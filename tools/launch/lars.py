@@ -1,7 +1,5 @@
 """Start MariaDB and the servers of Lars as processes, and talk to a route service."""
 
-from __future__ import annotations
-
 import getpass
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Start PostgreSQL as a process, with its data in a temporary folder."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Start, freeze, continue and end a process, and find free ports for it."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import random

@@ -1,7 +1,5 @@
 """Start nginx or HAProxy as one process that needs no root and writes only into its folder."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Start clusters of Debian's ZooKeeper, from its jar."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from collections.abc import Mapping

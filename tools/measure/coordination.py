@@ -7,8 +7,6 @@ median and maximum. A latency during which the machine stood still is discarded 
 ZooKeeper and etcd are Debian's (`make services`); their clients are kazoo and grpcio.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import signal

@@ -9,8 +9,6 @@ of ten servers, which takes 70 s. `--dark` kills all centers once for that time.
 promise does not hold. Needs the right to create network namespaces.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

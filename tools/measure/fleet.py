@@ -17,8 +17,6 @@ once a second. Each server and each client has its own connection.
 * ratio: the centers' figure divided by etcd's.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -11,8 +11,6 @@ Usage: python tools/measure/growth.py change [--servers N,N] [--changes N]
 Servers report only to register, and never expire. Each measurement is printed as a line of JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

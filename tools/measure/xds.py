@@ -12,8 +12,6 @@ failover: the center of a running client is killed or frozen, and a server start
 the signal until that server has answered a call of the client.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

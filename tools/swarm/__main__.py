@@ -9,8 +9,6 @@ history and the logs, and the exit status is 1. PYTHONPATH can name another chec
 The swarm needs Linux and the program openssl.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Keep both servers busy with drawn calls, from threads and from tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Make one call in any style, compare its replies with its job, and record how it has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator

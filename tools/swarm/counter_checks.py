@@ -1,7 +1,5 @@
 """Judge the history of a seed with counters. Nothing here reads a clock or a file."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Play a seed that has drawn counters: add to them in each protocol while their keys move."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Disturb the servers, their links and the clients, with one fault at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -3,8 +3,6 @@
 Times are those of the monotonic clock, which the processes of one Linux system share.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Literal

@@ -1,7 +1,5 @@
 """Describe the work that a caller asks for, and the bytes that only its messages may have."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

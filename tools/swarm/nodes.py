@@ -1,7 +1,5 @@
 """Start, stop, restart and kill one server, which has a relay in front of its ports."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -3,8 +3,6 @@
 `runs.py` starts this module, and names the seed's folder in the environment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """Probe the processes at rest for work, places and resources that were not given back."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -4,8 +4,6 @@ All messages are `BytesValue`s, so the service needs no generated code. The firs
 holds its job.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
 from contextlib import aclosing, closing
 from typing import cast

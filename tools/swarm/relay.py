@@ -1,7 +1,5 @@
 """Relay TCP connections to a server, with a delay, and stall or cut them."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import socket

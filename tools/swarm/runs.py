@@ -1,7 +1,5 @@
 """Play one seed in processes and a folder of its own, and judge what they have written."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

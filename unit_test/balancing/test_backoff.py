@@ -1,7 +1,5 @@
 """Back-off: the delay doubles up to its maximum, has jitter, and starts again after a success."""
 
-from __future__ import annotations
-
 import random
 
 from hypothesis import given

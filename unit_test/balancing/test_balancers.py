@@ -1,7 +1,5 @@
 """Balancers: which endpoint is chosen, set aside and tried again."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Circuit breaker: when it opens, how it probes, how long it isolates."""
 
-from __future__ import annotations
-
 from libevrpc.balancing.breaker import NEVER_S, Breaker, BreakerPolicy
 
 

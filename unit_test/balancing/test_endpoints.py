@@ -1,7 +1,5 @@
 """Endpoints: how addresses are read and written, and which are refused."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

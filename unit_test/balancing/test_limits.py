@@ -1,7 +1,5 @@
 """A server's limit: how it travels, and which server gets a call when servers are at theirs."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

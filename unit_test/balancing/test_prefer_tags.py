@@ -1,7 +1,5 @@
 """`prefer_tags`: servers with the tags first, the others where none of them is usable."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Slot tables: assigned owners, and backups by consistent hash."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from zlib import crc32
 

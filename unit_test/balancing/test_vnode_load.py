@@ -1,7 +1,5 @@
 """`balancer = vnode` and reported load: many clients with the same cluster map."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Centers with keys and tokens, as processes."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 from typing import Any

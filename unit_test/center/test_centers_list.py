@@ -1,7 +1,5 @@
 """The centers list: what is read, and what is said about what is wrong."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A center dials only the host that a report came from, so it cannot be used to scan ports."""
 
-from __future__ import annotations
-
 import queue
 import socket
 from collections.abc import Iterator

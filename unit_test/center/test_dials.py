@@ -1,7 +1,5 @@
 """Dials against real ports."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """A center inside another program."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import resource

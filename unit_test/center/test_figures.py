@@ -1,7 +1,5 @@
 """What a center keeps of the figures that servers report."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The threads that write and plan for a node."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from functools import partial

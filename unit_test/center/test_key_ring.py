@@ -1,7 +1,5 @@
 """The keys of centers: in the list, in the key file, and in the ZAP handler's answers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

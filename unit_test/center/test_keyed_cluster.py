@@ -1,7 +1,5 @@
 """Center processes with keys: refused at start, refused by the others, and keys that change."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Links between centers with keys: right, wrong, missing and swapped ones, over loopback."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """The mailbox of the node's thread."""
 
-from __future__ import annotations
-
 import select
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The geometry and the markup of the map of services."""
 
-from __future__ import annotations
-
 import random
 import re
 from itertools import combinations, pairwise

@@ -1,7 +1,5 @@
 """Clients that wait for a newer map: when they are answered, and with what."""
 
-from __future__ import annotations
-
 import math
 import queue
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Which address of a center is dialled when, by a clock that only the test moves."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

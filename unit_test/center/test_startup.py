@@ -1,7 +1,5 @@
 """From options and files to a center that may start."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

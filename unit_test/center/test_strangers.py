@@ -1,7 +1,5 @@
 """Invalid connections at the ports for centers that have no keys."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import socket

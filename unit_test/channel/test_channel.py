@@ -1,7 +1,5 @@
 """A channel and its connections, from the first dial to the last call."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A host that vanishes without a word: the client dials anew beside its connection."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

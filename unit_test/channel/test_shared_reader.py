@@ -1,7 +1,5 @@
 """Callers that share a connection read it in turn, even when Ctrl-C interrupts one."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

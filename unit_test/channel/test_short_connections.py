@@ -1,7 +1,5 @@
 """One connection for each call: every way in which it begins, ends, and is given up."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """A PRPC server of another framework, which does not describe its services by default."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """`libevrpc bench`: counts, percentiles, failures."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """The sides of `libevrpc breaking`, its output and its errors; and what `describe` saves for it."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import subprocess

@@ -4,8 +4,6 @@ In each case, `use(shop)` makes calls and returns what its caller sees. A direct
 the same as with a server of the caller's own version.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import pytest

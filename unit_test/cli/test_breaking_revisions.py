@@ -1,7 +1,5 @@
 """`libevrpc breaking` with a whole module as a side, and with a revision of Git as the old one."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

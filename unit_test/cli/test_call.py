@@ -1,7 +1,5 @@
 """`libevrpc call` and `list`: requests in JSON, descriptions from the server."""
 
-from __future__ import annotations
-
 import importlib.util
 import io
 import json

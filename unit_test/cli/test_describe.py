@@ -1,7 +1,5 @@
 """`libevrpc describe`: its text is the source's, and its examples can be called."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """What is wrong with a cluster: `libevrpc status --check`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

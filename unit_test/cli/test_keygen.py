@@ -3,8 +3,6 @@
 The guide to a secured cluster starts centers and servers from such folders.
 """
 
-from __future__ import annotations
-
 import codecs
 import errno
 import json

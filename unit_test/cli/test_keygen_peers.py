@@ -1,7 +1,5 @@
 """Who accepts the certificates of `libevrpc keygen`, also while they are renewed."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """`libevrpc list` of a whole cluster: services of its map, as its servers describe them."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Iterator
 from dataclasses import replace

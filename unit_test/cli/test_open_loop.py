@@ -1,7 +1,5 @@
 """`libevrpc bench`: the open loop, the histogram and the plot."""
 
-from __future__ import annotations
-
 import math
 import threading
 from concurrent.futures import Future

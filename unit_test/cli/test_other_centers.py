@@ -1,7 +1,5 @@
 """Which further centers `libevrpc status` asks after the first one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`libevrpc health`: states, exit statuses, registries."""
 
-from __future__ import annotations
-
 import json
 import math
 import queue

@@ -1,7 +1,5 @@
 """The program as a process: exit statuses, signals, a reader that goes away."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """`libevrpc` on targets that are registries."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`libevrpc status`, and `list` of a whole cluster."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Progress bars and `status --watch`, on a terminal and in a pipe."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

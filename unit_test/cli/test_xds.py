@@ -1,7 +1,5 @@
 """`libevrpc xds bootstrap`: which addresses and credentials the file has."""
 
-from __future__ import annotations
-
 import json
 import socket
 

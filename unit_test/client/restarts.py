@@ -1,7 +1,5 @@
 """Calls while the servers of a list are restarted, one after the other."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

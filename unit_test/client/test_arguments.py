@@ -1,7 +1,5 @@
 """Arguments of a wrong type: one clear error, raised where the call is made."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Several servers: spreading, dead ones, keys, retries and probes."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import Counter

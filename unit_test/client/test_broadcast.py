@@ -1,7 +1,5 @@
 """One call to all servers at once: results, errors, servers that cannot be reached."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Requests that cannot be encoded or are too long: they fail without harm to other calls."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

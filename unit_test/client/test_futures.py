@@ -1,7 +1,5 @@
 """Futures of calls among other futures: `concurrent.futures`, and asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

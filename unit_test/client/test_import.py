@@ -1,7 +1,5 @@
 """What programs and commands must not import, so that they start quickly."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

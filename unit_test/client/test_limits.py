@@ -1,7 +1,5 @@
 """The limit of calls in flight that a server announces."""
 
-from __future__ import annotations
-
 import queue
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Calls without a server: the error has the right status and names the cause."""
 
-from __future__ import annotations
-
 import queue
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One-way calls: sent once there is a connection, retried while unsent, logged when lost."""
 
-from __future__ import annotations
-
 import logging
 import queue
 import socket

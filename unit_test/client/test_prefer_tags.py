@@ -1,7 +1,5 @@
 """A client that prefers tags, against real servers of two zones."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Calls in flight to a server that the registry removes."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

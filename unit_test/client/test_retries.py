@@ -1,7 +1,5 @@
 """Which calls are retried, and what ends a call that waits for its next try."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Collection, Sequence

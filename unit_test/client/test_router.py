@@ -1,7 +1,5 @@
 """`Router`: how calls count for their servers, and its lists, callbacks, probes and end."""
 
-from __future__ import annotations
-
 import weakref
 from dataclasses import replace
 from random import Random

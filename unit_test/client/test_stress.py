@@ -5,8 +5,6 @@ No reply is lost, doubled or given to another call; no thread or descriptor is l
 `LIBEVRPC_TEST_STRESS_S` says for how long; the usual run is short.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -1,7 +1,5 @@
 """Dataclasses as arguments and results of plain objects over PRPC."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Clients that are never closed: they warn, and end their threads and connections."""
 
-from __future__ import annotations
-
 import gc
 import queue
 import threading

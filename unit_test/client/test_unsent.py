@@ -1,7 +1,5 @@
 """A request of which the kernel took no byte was never sent: every protocol retries it."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Which centers clients ask: they spread, also after a death, and return without a stampede."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_right
 from collections import Counter

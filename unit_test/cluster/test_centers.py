@@ -1,7 +1,5 @@
 """The order of centers: named ones first, then configured ones, with a limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from libevrpc.cluster.centers import CENTERS_MAX, CenterList

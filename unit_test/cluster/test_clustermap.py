@@ -1,7 +1,5 @@
 """Cluster maps: encoding, decoding, size and the endpoints in them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When a client asks its centers, and which map it takes."""
 
-from __future__ import annotations
-
 import random
 
 import msgpack

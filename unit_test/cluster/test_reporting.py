@@ -1,7 +1,5 @@
 """Where and when a server reports, and what happens if a center fails."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The usage of a server, computed from its running totals."""
 
-from __future__ import annotations
-
 import pytest
 
 from libevrpc.cluster.usage import Usage, UsageMeter

@@ -1,7 +1,5 @@
 """Files of secrets: permissions, contents, and error texts without the secret."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

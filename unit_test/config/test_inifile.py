@@ -1,7 +1,5 @@
 """Ini files: values with their lines, and errors."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The types that arguments may have as values of settings, and the origins of equal settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from libevrpc import ConfigError

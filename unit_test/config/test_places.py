@@ -1,7 +1,5 @@
 """Errors in an ini file that show only when a value is used: they name file and line as well."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

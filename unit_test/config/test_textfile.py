@@ -1,7 +1,5 @@
 """Text files in the encodings that editors and Windows write."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

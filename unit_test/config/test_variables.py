@@ -1,7 +1,5 @@
 """Environment variables that name no setting: one warning each, with a suggestion."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The programs of every page run, and its commands print what the page shows."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

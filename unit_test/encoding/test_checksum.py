@@ -1,7 +1,5 @@
 """crc32c by the library and by the table, and the error for a wrong one."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

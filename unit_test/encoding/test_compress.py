@@ -1,7 +1,5 @@
 """gzip and zlib: what comes back, what is refused, and how little memory a bomb gets."""
 
-from __future__ import annotations
-
 import gzip
 import random
 import sys

@@ -1,7 +1,5 @@
 """Values of JSON and msgpack become the types of type hints, and dataclasses maps."""
 
-from __future__ import annotations
-
 import enum
 import sys
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Bodies of plain-object calls: what comes back, and what cannot be sent or read."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Protobuf messages as JSON and as text, on any supported runtime."""
 
-from __future__ import annotations
-
 import base64
 import json
 from contextlib import suppress

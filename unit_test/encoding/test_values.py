@@ -1,7 +1,5 @@
 """How many values a message may hold: counted before one of them is made."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Stages for tests of faults, where networks of our own can be made."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from functools import cache

@@ -5,8 +5,6 @@ ZeroMQ, and at every turn of a cycle a reset of the connection. Where a port tak
 gets as many, for longer. At the end it prints how many it sent to each port.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import socket

@@ -1,7 +1,5 @@
 """A name server for one network of our own: it answers, is slow, or does not answer."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import threading

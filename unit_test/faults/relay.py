@@ -3,8 +3,6 @@
 What comes in at FROM goes to TO, and back, so many milliseconds later each way and in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

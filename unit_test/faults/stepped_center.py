@@ -5,8 +5,6 @@ the faketime library has it; where that is not installed, this is what is left: 
 Python that tells the wall clock is patched.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """A jump of a center's wall clock, an hour ahead or back, changes nothing, also at the leader."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Centers far apart: a relay delays every message to each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A center whose disk is full: one line, and the cluster goes on; it recovers by itself."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

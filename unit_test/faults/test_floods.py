@@ -1,7 +1,5 @@
 """Junk, ten thousand messages a second on each port of the leading center, for a while."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

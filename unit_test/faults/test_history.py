@@ -1,7 +1,5 @@
 """The checker of histories: it is silent on good ones and finds each planted fault."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

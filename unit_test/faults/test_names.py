@@ -1,7 +1,5 @@
 """Centers that are listed by name, and a name server that is slow, silent or right again."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

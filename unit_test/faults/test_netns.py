@@ -1,7 +1,5 @@
 """Networks of our own: cuts in one direction, resets, and nothing left behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -3,8 +3,6 @@
 A few trials of each; `tools/measure/faults.py` does each twenty times and prints figures.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Four of ten servers fall silent at once, and some time later come back or do not."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -408,7 +408,7 @@ def test_the_exit_waits_for_a_handler_that_the_stop_has_left(run, initializer, b
         print("stop")
         stopped.set()
         """
-    ours, _ = run(HELPERS, program, command=(*RUN))
+    ours, _ = run(HELPERS, program, command=RUN)
     assert ours == run(HELPERS, program, command=())[0] == ["stop", "handler", "exit"]
 
 
@@ -453,7 +453,7 @@ def test_the_exit_leaves_a_cancelled_handler_on_a_daemon_thread(run, serving):
         atexit.register(print, "exit")
         asyncio.run(main())
         """
-    ours, _ = run(HELPERS, program, command=(*RUN))
+    ours, _ = run(HELPERS, program, command=RUN)
     assert ours == run(HELPERS, program, command=())[0] == ["True", "exit"]
 
 

@@ -1,7 +1,5 @@
 """Centers and servers as processes of this machine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from launch.centers import CenterCluster

@@ -1,7 +1,5 @@
 """A server as a process: `echo_process.py LISTEN TARGET STATE_DIR`. Serves a plain Echo."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -3,8 +3,6 @@
 Its Echo answers with NAME. A line `SERVICE=STATUS` on standard input sets a health, and is echoed.
 """
 
-from __future__ import annotations
-
 import sys
 from concurrent.futures import ThreadPoolExecutor
 

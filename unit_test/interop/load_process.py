@@ -1,7 +1,5 @@
 """A server whose speed can be changed: `load_process.py TARGET STATE_DIR`. Two workers."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

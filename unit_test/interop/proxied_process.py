@@ -1,7 +1,5 @@
 """A server behind a proxy: `proxied_process.py LISTEN SETTINGS_AS_JSON`. Serves `Kinds`."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Three centers as processes: elections, failover and restarts."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

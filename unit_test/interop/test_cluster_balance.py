@@ -1,7 +1,5 @@
 """Load moves virtual nodes: reports of real servers under real calls reach the assignment."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from itertools import count

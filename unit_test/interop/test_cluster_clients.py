@@ -1,7 +1,5 @@
 """Clients with a `center://` target, centers and servers as processes."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`python -m center` refuses wrong input with one line and exit status 2."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Servers as processes at a cluster of centers: they come, go, crash and freeze."""
 
-from __future__ import annotations
-
 import signal
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Centers that cannot form a cluster give the reason, in their logs and their status."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ Its source is `unit_test/interop/go`; it uses `encoding/gob`, `net/http` and the
 handshakes. Debian's golang builds it in a second or two.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

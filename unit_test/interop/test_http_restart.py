@@ -1,7 +1,5 @@
 """Servers that are restarted one after the other while clients call them over HTTP."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The sample `ledger` keeps its promises with SQLite and MariaDB, through restarts and faults."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sqlite3

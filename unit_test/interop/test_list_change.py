@@ -1,7 +1,5 @@
 """The centers list changes by the procedure of docs/howto/change-centers.md, under load."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from contextlib import ExitStack

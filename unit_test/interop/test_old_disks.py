@@ -1,7 +1,5 @@
 """Centers as processes, all restored from copies of their folders under running clients."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Behind nginx and HAProxy, as docs/howto/proxies.md configures them, no good call fails."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

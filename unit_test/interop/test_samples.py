@@ -1,7 +1,5 @@
 """Every sample runs by one command, and says what is wrong in one line."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """A target that names centers of two clusters is logged as such by servers and clients."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Unmodified clients of grpcio and Node find their servers through three centers."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

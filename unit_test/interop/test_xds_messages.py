@@ -1,7 +1,5 @@
 """Our few fields of xDS are those of its published messages."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The memory of long messages is reused: counted in page faults, in a process of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import ctypes

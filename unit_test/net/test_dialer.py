@@ -1,7 +1,5 @@
 """Dials that fail, and names that take too long to look up."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """The loop: posted jobs, timers, descriptors, and its end."""
 
-from __future__ import annotations
-
 import select
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Costly bytes are read in small pieces, so that other connections have their turn."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """A restarted server gets its port back at once."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

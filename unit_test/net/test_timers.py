@@ -1,7 +1,5 @@
 """The heap of deadlines: order, cancelling, memory."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The transport: partial writes, limits, held replies, broken peers."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Foreign text in a line of the log."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

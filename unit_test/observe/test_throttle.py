@@ -1,7 +1,5 @@
 """Equal log lines are written once, and later with their number."""
 
-from __future__ import annotations
-
 from libevrpc.observe.throttle import KeyedThrottle
 
 AGAIN_S = 300.0

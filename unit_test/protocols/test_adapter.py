@@ -1,7 +1,5 @@
 """Several protocols on one port: each message is read by its own."""
 
-from __future__ import annotations
-
 import pytest
 from fuzz.offline import OfflineConnection
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """PRPC beside a sticky protocol and one with several messages at once, at every cut."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

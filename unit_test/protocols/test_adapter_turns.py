@@ -1,7 +1,5 @@
 """Protocols that answer in order: what follows a request waits for its answer."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Announced servers, and a client that finds and repeatedly calls them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

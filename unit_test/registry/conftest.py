@@ -1,7 +1,5 @@
 """Fixtures for all tests of registries."""
 
-from __future__ import annotations
-
 import pytest
 
 from libevrpc.registry import watcher

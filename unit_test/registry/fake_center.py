@@ -1,7 +1,5 @@
 """A center whose answers a test sets, and maps for it."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Steps of a session that are woken while they wait for an answer."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

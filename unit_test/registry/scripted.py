@@ -1,7 +1,5 @@
 """Sessions without sockets, whose results a test sets and whose steps it sees."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """The announcer's state machine: its next step, also after failures."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

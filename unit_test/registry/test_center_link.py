@@ -1,7 +1,5 @@
 """Calls to centers: their answers, and centers that cannot be reached."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from typing import Any

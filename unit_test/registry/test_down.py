@@ -1,7 +1,5 @@
 """A registry that is down, as a caller with a short deadline sees it."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The error of a call without a server, by what the centers answer."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

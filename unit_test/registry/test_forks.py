@@ -1,7 +1,5 @@
 """Registries over a fork: watchers and announcers stay with the parent, a child has its own."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The HTTP client of the registries: answers, limits, and one deadline for a whole request."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The messages of HTTP registries."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

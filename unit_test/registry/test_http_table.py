@@ -1,7 +1,5 @@
 """An HTTP registry's table of servers: heartbeats, expiry, limits and the stored form."""
 
-from __future__ import annotations
-
 import math
 import zlib
 

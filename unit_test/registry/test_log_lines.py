@@ -1,7 +1,5 @@
 """Error texts of registries stay one line of plain text in the log."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, NoReturn
 

@@ -1,7 +1,5 @@
 """All servers move at a polled registry: clients follow as soon as calls fail."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A server's JSON record: encoding and decoding."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 

@@ -1,7 +1,5 @@
 """Files that survive a restart."""
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -1,7 +1,5 @@
 """Targets: all schemes, and errors of one line for invalid ones."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

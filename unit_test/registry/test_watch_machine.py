@@ -1,7 +1,5 @@
 """The watcher's state machine: when it asks, and which list it takes."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The watcher's thread, on a scripted registry."""
 
-from __future__ import annotations
-
 import logging
 import os
 import queue

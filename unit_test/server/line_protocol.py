@@ -5,8 +5,6 @@ are `OK JSON` and `ERR NUMBER TEXT`. `CALL SAY text` is answered by the engine i
 too, with an end; `CALL BREAK` breaks the stream.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 import pytest

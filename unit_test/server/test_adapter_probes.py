@@ -1,7 +1,5 @@
 """Each adapter recognizes the first bytes of its own protocol, and no others."""
 
-from __future__ import annotations
-
 import pytest
 from fuzz.readers import Readers
 from fuzz.seeds import SEEDS

@@ -1,7 +1,5 @@
 """Other protocols on the port have the same limits, deadlines, tokens and ends as PRPC."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What a server answers: results, numbered errors, or the end of the connection."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """`log_calls`: a line for each request and each reply, on both sides, of every kind of end."""
 
-from __future__ import annotations
-
 import http.client
 import logging
 import os

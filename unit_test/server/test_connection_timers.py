@@ -1,7 +1,5 @@
 """When a server closes a connection for its silence or slowness, and the reason."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Limits of one connection: half requests, too many calls, silent and slow peers."""
 
-from __future__ import annotations
-
 import gzip
 import socket
 import struct

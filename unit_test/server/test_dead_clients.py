@@ -1,7 +1,5 @@
 """Clients that are killed in the middle of a long call."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Hooks that a handler sets for the end of a connection."""
 
-from __future__ import annotations
-
 import queue
 import socket
 import threading

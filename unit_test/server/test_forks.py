@@ -1,7 +1,5 @@
 """A forked child of a server holds none of its ports and connections."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A handler's error is an answer: whatever its number, no client repeats the call."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

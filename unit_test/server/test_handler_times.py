@@ -1,7 +1,5 @@
 """Processor and waiting time of handlers, and the workers that they advise."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import replace

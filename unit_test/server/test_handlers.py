@@ -1,7 +1,5 @@
 """Handlers: the ways to write them, and their controllers."""
 
-from __future__ import annotations
-
 import gc
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """Names of protobuf fields in JSON, as each kind of client expects them, and unknown fields."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import closing

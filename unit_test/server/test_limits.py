@@ -1,7 +1,5 @@
 """Limits, deadlines, timers and the stop of a server."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Listening on a name or a wildcard, which stand for several addresses."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Callable

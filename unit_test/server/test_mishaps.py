@@ -1,7 +1,5 @@
 """What handlers do wrong costs their own call, never a thread, a timer or another call."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Mistakes of programs are refused at once, with a text that names the remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Plain requests skip the rules that cannot apply to them, with the results of all others."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -1,7 +1,5 @@
 """`processes=N`: a real parent, its children, and signals."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

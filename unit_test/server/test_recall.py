@@ -1,7 +1,5 @@
 """A stopping server returns the calls that it may not finish, if their clients have another."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

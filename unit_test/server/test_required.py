@@ -1,7 +1,5 @@
 """Messages that lack a `required` field of proto2 are refused on every way in and out."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Any

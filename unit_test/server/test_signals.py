@@ -1,7 +1,5 @@
 """Waiting for the signals that end a server."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

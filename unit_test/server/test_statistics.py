@@ -1,7 +1,5 @@
 """The load that a server reports, and the CPU quotas that count in it."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """How a server ends: drained, hurried, by signals, by its own handlers, one after the other."""
 
-from __future__ import annotations
-
 import http.client
 import signal
 import subprocess

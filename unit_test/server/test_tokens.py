@@ -1,7 +1,5 @@
 """A server with a token, and clients with the right token, a wrong one or none."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

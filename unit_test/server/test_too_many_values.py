@@ -1,7 +1,5 @@
 """Messages of too many values are refused in every protocol, and harm no other call."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Callable, Iterator

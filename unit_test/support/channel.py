@@ -1,7 +1,5 @@
 """A server that a test scripts, and a connection whose other end the test holds."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

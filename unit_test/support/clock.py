@@ -1,7 +1,5 @@
 """A clock that only the test advances."""
 
-from __future__ import annotations
-
 import pytest
 
 

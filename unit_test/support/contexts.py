@@ -1,7 +1,5 @@
 """Contexts and connections without a server, for tests that feed bytes to engines."""
 
-from __future__ import annotations
-
 from fuzz.offline import OfflineConnection
 
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter

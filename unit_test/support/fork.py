@@ -5,8 +5,6 @@ is held for ever in it; so none of what runs at the end of a process may run in 
 result through a pipe and is killed, and what it ran is not counted.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

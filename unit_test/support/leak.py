@@ -3,8 +3,6 @@
 What a wider fixture (module, session) opened is older than the test and does not count.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import threading

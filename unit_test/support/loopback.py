@@ -1,7 +1,5 @@
 """Tests connect to this machine alone, and ask no name server."""
 
-from __future__ import annotations
-
 import errno
 import functools
 import ipaddress

@@ -5,8 +5,6 @@
 * The other `python` blocks of a page form one program, which runs after the commands.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Measure the memory that a block of a test allocates."""
 
-from __future__ import annotations
-
 import tracemalloc  # noqa: TID251 - other tests use the fixture below
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """Ports that are free, and socket pairs."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ Programs that tests start keep compiled files, also where the environment forbid
 traced for coverage: both would double the time that each of them takes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

@@ -13,8 +13,6 @@ Lines are found by `sys.settrace`, which concerns only the threads that are star
 replaces coverage's tracer on those threads, and works beside `sys.monitoring`.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import sys

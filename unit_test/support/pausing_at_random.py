@@ -5,8 +5,6 @@ the thread pauses. The system still schedules the threads, so a seed makes a fai
 return, but not certain. It reaches neither C nor other processes, and replaces coverage's tracer.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator

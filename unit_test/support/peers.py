@@ -1,7 +1,5 @@
 """A listener that runs a test's script on each connection."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """Find where a module uses the private names of another one, from the source alone."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable, Iterator

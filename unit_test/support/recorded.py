@@ -1,7 +1,5 @@
 """Reads files of golden bytes that have no events beside them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 __all__ = ["golden"]

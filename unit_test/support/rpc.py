@@ -1,7 +1,5 @@
 """A server with every kind of handler, clients of it, and a peer that speaks raw bytes."""
 
-from __future__ import annotations
-
 import importlib.util
 import socket
 import sys

@@ -9,8 +9,6 @@ run first, so that a sample of the quick tests alone is complete too. Only the p
 watched. Without a record, a sample has all tests.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 import os

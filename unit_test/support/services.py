@@ -6,8 +6,6 @@ found. Data of earlier tests are still there: use names of your own. Their logs 
 failed test's report. The etcd cluster is kept only for one file.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """End a run with the tests that it left out, and with the commands that add them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Keep coverage and garbage collection from slowing down code that is not under test."""
 
-from __future__ import annotations
-
 import gc
 import os
 from collections.abc import Generator, Iterator

@@ -1,8 +1,6 @@
 # ruff: noqa: N802, N803 - the names of Go methods and fields
 """A TinyRPC service with every kind of argument, and a caller that speaks the bare stream."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from dataclasses import dataclass, field

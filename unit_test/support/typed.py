@@ -1,7 +1,5 @@
 """Types for typed services, and seeded values of them."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import struct

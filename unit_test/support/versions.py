@@ -1,7 +1,5 @@
 """Two versions of a module, made of one text in which `<<old ~ new>>` marks each change."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from typing import Any

@@ -1,7 +1,5 @@
 """Resolve names under `.test` from a test's table; look-ups of other names block."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

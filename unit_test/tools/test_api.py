@@ -1,7 +1,5 @@
 """The check of the API reference names what is missing or stale, and then fails."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The benchmark runs every kind of load; its figures are not judged."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The benchmark of networks runs each part and prints its table; the figures are not judged."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The build and the Makefile."""
 
-from __future__ import annotations
-
 import configparser
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Circles of imports are found, also if they exist only for type checkers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The coverage gate: pure files must be whole, other packages may miss a tenth."""
 
-from __future__ import annotations
-
 from tools.checks.coverage_gate import shortfalls
 
 

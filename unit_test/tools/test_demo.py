@@ -1,7 +1,5 @@
 """The demo's observer and its counting: what they see, what they object to, what they conclude."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The checks of the pages find what is wrong in them."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

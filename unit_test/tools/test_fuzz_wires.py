@@ -1,7 +1,5 @@
 """The fuzzer finds no fault in the protocols, and finds a planted one."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Generated modules: up to date, namespaced, and good beside protoc's own output."""
 
-from __future__ import annotations
-
 import ast
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The processes that tests start: ended in order, named with their log, never left behind."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

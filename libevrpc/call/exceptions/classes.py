@@ -1,7 +1,5 @@
 """Read and set the attributes of exceptions, whatever their constructors do."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Collection

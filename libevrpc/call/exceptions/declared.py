@@ -1,7 +1,5 @@
 """One declared class of exceptions: how its objects are sent, and made again by the receiver."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The keys and statuses with which an `RpcError` carries a declared exception."""
 
-from __future__ import annotations
-
 from libevrpc.errors import DECLARED_FIELD, StatusCode
 
 NAME_KEY = DECLARED_FIELD

@@ -3,8 +3,6 @@
 An object cannot override the `__str__` or a property of its class, nor hide a default there.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

@@ -3,8 +3,6 @@
 No annotation describes these values, so each one that JSON lacks is written as `{tag: value}`.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from base64 import b64decode, b64encode

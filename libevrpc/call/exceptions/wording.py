@@ -1,7 +1,5 @@
 """`Wording`: the message and `args` of an exception, without what only a subclass holds."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Writes defaults and other constants so that those of two programs can be compared."""
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import json

@@ -4,8 +4,6 @@ Outside of Pydantic's parts it follows the forms, which decide how a value trave
 follows the annotations.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import inspect

@@ -3,8 +3,6 @@
 A pair of types passes only if they are the same, or if a rule here knows that each value arrives.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Whatever can change the outcome of a comparison needs a new `FORMAT`. The reader
 it does not know, since ignoring one could let a breaking change pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from typing import Any, Final, Literal
 

@@ -1,7 +1,5 @@
 """Decides whether the values that keep to one set of constraints also keep to another."""
 
-from __future__ import annotations
-
 from typing import Any
 
 _BOUNDS = {

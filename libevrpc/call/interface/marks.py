@@ -1,7 +1,5 @@
 """Describes what the marks of an `Annotated` and the options of a model do to a type."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -5,8 +5,6 @@ manual, "Unions", "Smart Mode"). That ranking is not repeated here. A choice is 
 member can take the values, or if all that can read them as they do in the sender's own union.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from libevrpc.call.interface.format import Class, Field, Position, Service, Type

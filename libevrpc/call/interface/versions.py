@@ -1,7 +1,5 @@
 """Answers questions about the types of one version of a service, and finds equal types of two."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

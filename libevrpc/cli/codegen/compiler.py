@@ -1,7 +1,5 @@
 """The protobuf compiler, and the .proto files that come with installed packages."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import subprocess

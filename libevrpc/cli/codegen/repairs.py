@@ -1,7 +1,5 @@
 """Repairs of NAME_pb2.py and NAME_pb2.pyi, which protoc writes for the top level and easy names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from keyword import kwlist

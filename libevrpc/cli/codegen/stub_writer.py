@@ -1,7 +1,5 @@
 """The text of NAME_evrpc.py: two clients and two base classes for each service."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -18,7 +16,6 @@ if TYPE_CHECKING:
 _MODULE = '''\
 """Written by libevrpc from {name}; do not edit."""
 
-from __future__ import annotations
 
 import builtins as _builtins
 import typing as _typing

@@ -4,8 +4,6 @@ Each caller starts its next call when the previous one has ended (a closed loop)
 calls start by a plan, whether or not earlier ones have ended (an open loop).
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

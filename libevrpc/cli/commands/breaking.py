@@ -1,7 +1,5 @@
 """`libevrpc breaking`: compare two versions of typed services, and name what breaks."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

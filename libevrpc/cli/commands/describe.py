@@ -1,7 +1,5 @@
 """`libevrpc describe`: show services, methods, messages and enums, with example calls."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import shlex

@@ -1,7 +1,5 @@
 """`libevrpc dev`: run a temporary cluster on this machine, and restart services after edits."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

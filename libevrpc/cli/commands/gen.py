@@ -1,7 +1,5 @@
 """`libevrpc gen` and `protoc-gen-libevrpc`: write typed stubs for .proto files."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """`libevrpc health`: ask every server of a target whether it serves."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`libevrpc keygen`: make the folders of a secured cluster, or a single key or token."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

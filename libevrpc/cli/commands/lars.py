@@ -1,7 +1,5 @@
 """`libevrpc agent`, `reporter` and `routes serve`: run one server of Lars."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

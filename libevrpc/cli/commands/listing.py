@@ -1,7 +1,5 @@
 """`libevrpc list`: the services and methods of a server or of a whole cluster."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import dataclass
 from typing import Any

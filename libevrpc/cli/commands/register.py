@@ -1,7 +1,5 @@
 """`libevrpc register`: keep another program's server in a registry while its check passes."""
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """`libevrpc registry`: an HTTP registry with the protocol of TinyRPC and gee-rpc."""
 
-from __future__ import annotations
-
 import argparse
 
 from libevrpc.cli.arguments import add_log_level, positive_count, start_logging

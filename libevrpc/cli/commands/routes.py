@@ -1,7 +1,5 @@
 """`libevrpc routes`: serve, show and change the routes of Lars."""
 
-from __future__ import annotations
-
 import argparse
 import getpass
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`libevrpc status`: the state of a cluster, as its centers report it, and what is wrong in it."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import threading

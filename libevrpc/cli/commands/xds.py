@@ -1,7 +1,5 @@
 """`libevrpc xds bootstrap`: the file that leads gRPC's own clients to the centers (gRFC A27)."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

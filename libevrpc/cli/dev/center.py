@@ -1,7 +1,5 @@
 """`TemporaryCenter`: the only center of a cluster that lives as long as `libevrpc dev`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@ The service appends a line to a file for each import, and `libevrpc dev` reads t
 the files, since notifications do not cross the mounts of containers and virtual machines.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """`LabelledLog`: the output of several processes, merged line by line on standard error."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

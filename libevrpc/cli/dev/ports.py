@@ -1,7 +1,5 @@
 """Choose the ports of `libevrpc dev`."""
 
-from __future__ import annotations
-
 import contextlib
 
 from libevrpc.errors import ConfigError

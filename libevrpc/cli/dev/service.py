@@ -1,7 +1,5 @@
 """`Service`: the `libevrpc serve` that `libevrpc dev` runs for a target, again after each edit."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

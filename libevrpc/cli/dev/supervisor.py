@@ -1,7 +1,5 @@
 """`Supervisor`: announces the cluster of `libevrpc dev`, and restarts services after edits."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """Issue the X.509 certificates of a cluster, with the library `cryptography`."""
 
-from __future__ import annotations
-
 import ipaddress
 import secrets
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Write several files and folders, so that either all or none of them change."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

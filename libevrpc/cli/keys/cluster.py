@@ -1,7 +1,5 @@
 """Make and change the folder of a cluster, which has a folder for each member and the authority."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

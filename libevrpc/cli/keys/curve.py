@@ -1,7 +1,5 @@
 """Make the CURVE keys of centers. Keys are hexadecimal here, as they are in files."""
 
-from __future__ import annotations
-
 import zmq
 from zmq.utils import z85
 

@@ -1,7 +1,5 @@
 """Write the ini file of a cluster's member, and add to the rules of one that exists."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath, PureWindowsPath

@@ -4,8 +4,6 @@ Access rules match every host name in a certificate, and clients accept a server
 A name may therefore belong to one member only, even after its folder has been moved away.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ For each pair of a type of the stream and a schema, a reading function is made o
 Without a schema, structs and maps become dicts, slices and arrays become lists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ significant first. A signed one is shifted left by one, and complemented if nega
 is its eight bytes in reverse, as an unsigned number, so small whole numbers are short.
 """
 
-from __future__ import annotations
-
 import reprlib
 import struct
 from typing import Final

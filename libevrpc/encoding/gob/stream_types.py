@@ -1,7 +1,5 @@
 """The types that a stream has defined: each one once, before its first value."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """numpy's arrays as a map of `dtype`, `shape` and `data`. Imported only where a hint names one."""
 
-from __future__ import annotations
-
 import math
 import re
 from itertools import chain

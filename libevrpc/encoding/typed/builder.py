@@ -10,8 +10,6 @@ A union gets the first of three forms that can carry it:
 - `ChoiceForm`, which lets each member keep its form.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 import inspect

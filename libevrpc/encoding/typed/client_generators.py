@@ -4,8 +4,6 @@ The rules were found with openapi-python-client 0.29, openapi-typescript 7 and t
 OpenAPI Generator 7.26.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator

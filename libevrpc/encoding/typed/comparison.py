@@ -14,8 +14,6 @@ fails for arrays. It also reports differences that are none:
 The list of those clean-ups is closed: released programs rely on it, but it is a guess.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import deque
 from collections.abc import Container, Iterator, Mapping, Sequence, Set

@@ -1,7 +1,5 @@
 """Reaches the contents of a value without its annotation: fields, inner objects and map entries."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum

@@ -4,8 +4,6 @@ The sizes were measured on CPython and Pydantic, and rounded up. A test compares
 memory of a real process.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Set, Sized

@@ -1,7 +1,5 @@
 """Shows the types of a typed service to people, as definitions."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import inspect

@@ -5,8 +5,6 @@ The sizes come from costs.py. They include the errors of Pydantic, which does no
 one: a million empty maps for a model with twenty required fields would take gigabytes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterable, Iterator

@@ -21,8 +21,6 @@ reduces the value to what the annotation names.
     ChoiceListForm  a list of such a union        the list's usual form (choice_lists.py)
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from itertools import chain

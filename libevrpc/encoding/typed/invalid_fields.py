@@ -3,8 +3,6 @@
 msgspec stops at the first one. So the message is split into its parts, and each is read alone.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from functools import lru_cache

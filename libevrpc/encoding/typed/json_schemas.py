@@ -1,7 +1,5 @@
 """Describes hints in JSON Schema."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import datetime, time

@@ -1,7 +1,5 @@
 """Finds out whether msgspec or Pydantic can carry an annotation, and whether they differ."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import abc
 from datetime import timedelta

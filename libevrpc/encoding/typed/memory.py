@@ -10,8 +10,6 @@ passes at the first of these steps that shows it to fit, and each step is slower
 4. An estimate that tries those rules, and so counts only the errors that the message has.
 """
 
-from __future__ import annotations
-
 import copy
 from functools import lru_cache
 from typing import Final

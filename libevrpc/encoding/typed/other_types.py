@@ -3,8 +3,6 @@
 numpy and Pydantic are never imported for a test: a program that has their values has them already.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import UserString
 from collections.abc import (

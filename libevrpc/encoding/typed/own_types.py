@@ -1,7 +1,5 @@
 """`register_type`: classes that typed services send as a value of another type."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """`Place`: what the annotations allow at one place within a value; and the types within a hint."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
 from itertools import chain

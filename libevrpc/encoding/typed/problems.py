@@ -1,7 +1,5 @@
 """`UnfitError`: why a value cannot be sent or read, and where it is within its message."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final

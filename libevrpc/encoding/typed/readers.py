@@ -1,7 +1,5 @@
 """`Reader`: msgspec's decoders and converters for the wire types of one form."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any

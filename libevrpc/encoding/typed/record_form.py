@@ -1,7 +1,5 @@
 """The form of a dataclass, an attrs class, a Struct, a TypedDict or a NamedTuple."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import enum

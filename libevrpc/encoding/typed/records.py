@@ -1,7 +1,5 @@
 """`Record`: describes a class that is sent as its fields, whichever library has made it."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache

@@ -8,8 +8,6 @@ an item that should be zero may become 1e-17. But they may also be unrelated, as
 rate in one dict are, so a large number must not hide the change of a small one.
 """
 
-from __future__ import annotations
-
 import cmath
 import math
 import sys

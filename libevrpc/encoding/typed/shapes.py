@@ -1,7 +1,5 @@
 """Judges by keys and JSON types alone which member of a union a value may be. No validator runs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from functools import lru_cache
 from types import NoneType

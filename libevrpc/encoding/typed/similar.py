@@ -1,7 +1,5 @@
 """Finds the unions whose members a reader may confuse, and their members in a value."""
 
-from __future__ import annotations
-
 import enum
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Set

@@ -1,7 +1,5 @@
 """Writes a value by its own type, where the annotation is `Any` or is not known."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterator
 from itertools import chain

@@ -1,7 +1,5 @@
 """What a coroutine holds of a call of a channel."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from collections.abc import (

@@ -1,7 +1,5 @@
 """`channel`: takes the place of the channels of `grpc.aio`. See docs/howto/grpc.md."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable, Sequence

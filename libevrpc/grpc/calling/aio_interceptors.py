@@ -1,7 +1,5 @@
 """A call of a channel on its way through the interceptors of `grpc.aio`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, NamedTuple, Self

@@ -1,7 +1,5 @@
 """The methods and calls of a channel, as far as they are the same for threads and tasks."""
 
-from __future__ import annotations
-
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`channel`: takes the place of grpcio's channels for threads. See docs/howto/grpc.md."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Self, Unpack
 

@@ -1,7 +1,5 @@
 """The client behind a channel: grpcio's defaults, the specs of its methods, and its state."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

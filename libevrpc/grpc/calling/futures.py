@@ -1,7 +1,5 @@
 """`Call`: what a thread holds of a call of a channel."""
 
-from __future__ import annotations
-
 import contextvars
 import threading
 from collections.abc import Callable

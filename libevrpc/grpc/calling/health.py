@@ -1,7 +1,5 @@
 """`HealthResolver`: lists only the servers that report SERVING (gRPC's proposal A17)."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace

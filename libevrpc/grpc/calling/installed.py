@@ -3,8 +3,6 @@
 Each gets grpcio's own function first, and calls it for a channel that only grpcio can serve.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from functools import partial

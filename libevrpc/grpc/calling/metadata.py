@@ -1,7 +1,5 @@
 """Checks the metadata that a program gives a channel, and returns what the server has sent."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Reads a target and channel options as grpcio writes them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

@@ -4,8 +4,6 @@ grpcio has no class or status of its own for these failures. After `install`, a 
 of grpcio 1.86 first, and then libevrpc's own words.
 """
 
-from __future__ import annotations
-
 import re
 
 from libevrpc.errors import Errno, RpcError, StatusCode

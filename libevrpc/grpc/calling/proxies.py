@@ -1,7 +1,5 @@
 """Choose the HTTP proxy of a channel by the rules of http_proxy_mapper.cc in gRPC."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`server`: takes the place of `grpc.aio.server`. See docs/howto/grpc.md."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from concurrent.futures import Executor

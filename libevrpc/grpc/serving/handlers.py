@@ -4,8 +4,6 @@ The entry's kind is that of the handler that was registered, or streams both way
 without one. An interceptor may return a handler of another kind, so each side is adapted here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -4,8 +4,6 @@ Each gets grpcio's own function first. A server learns only from `add_secure_por
 grpcio, as for ALTS. It then serves that port by a second server, with the same handlers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

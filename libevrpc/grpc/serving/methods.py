@@ -1,7 +1,5 @@
 """`Methods`: makes the entries of a server from grpcio's handlers and interceptors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, cast

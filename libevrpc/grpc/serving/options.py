@@ -1,7 +1,5 @@
 """Translate the arguments of `grpc.server` into the settings of an `RpcServer`."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from concurrent.futures import Executor, Future, ThreadPoolExecutor

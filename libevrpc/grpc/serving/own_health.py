@@ -1,7 +1,5 @@
 """Let the readiness of an unchanged server follow its own `HealthServicer`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from types import MethodType

@@ -1,7 +1,5 @@
 """`server`: takes the place of `grpc.server`. See docs/howto/grpc.md."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable
 from concurrent.futures import Executor

@@ -3,8 +3,6 @@
 See "health-checking" and "server-reflection" of grpc/grpc.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable
 from functools import cache

@@ -1,7 +1,5 @@
 """The client's end of gRPC."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Mapping

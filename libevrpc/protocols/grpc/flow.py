@@ -7,8 +7,6 @@
   window of all streams is raised, until a stream of messages opens or the room gets short.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Final
 

@@ -1,7 +1,5 @@
 """How metadata and the status of a call are written as gRPC's headers. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from urllib.parse import quote, unquote

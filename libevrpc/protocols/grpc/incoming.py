@@ -1,7 +1,5 @@
 """`IncomingCall`: what a gRPC server knows of one stream, and the writing of its response."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from libevrpc.protocols.arrival import Arrival

@@ -1,7 +1,5 @@
 """What both ends of gRPC do with messages: cut them out of a stream, and write them."""
 
-from __future__ import annotations
-
 import struct
 from abc import abstractmethod
 from collections.abc import Mapping

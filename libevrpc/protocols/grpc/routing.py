@@ -1,7 +1,5 @@
 """Read the headers of a gRPC call, check its token, and decide who answers it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from urllib.parse import unquote

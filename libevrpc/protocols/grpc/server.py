@@ -1,7 +1,5 @@
 """The server's end of gRPC: each HTTP/2 stream becomes a `Request`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """How a call is expressed in HTTP: content type, deadline, metadata, and the status of errors."""
 
-from __future__ import annotations
-
 import json
 import re
 from binascii import a2b_base64

@@ -4,8 +4,6 @@ Credentials are never allowed, so a browser adds no cookie and no password that 
 page sends its token itself, in the header `Authorization`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from libevrpc.clock import monotonic_s

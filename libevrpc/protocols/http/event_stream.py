@@ -1,7 +1,5 @@
 """Writes the responses of a streaming method as server-sent events (HTML Standard, 9.2)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """What all built-in pages share in a browser: the menu, the style and the security policy."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Sequence
 from functools import cache

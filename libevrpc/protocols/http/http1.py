@@ -7,8 +7,6 @@ httptools limits no length, and does not say where a message ends, though anothe
 follow. So `_Reader` cuts the stream, and gives it one head or one part of a chunk at a time.
 """
 
-from __future__ import annotations
-
 import re
 from http import HTTPStatus
 from typing import Final

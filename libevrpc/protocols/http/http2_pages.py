@@ -1,7 +1,5 @@
 """Pages and calls of plain HTTP on the streams of an HTTP/2 connection, beside those of gRPC."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import partial

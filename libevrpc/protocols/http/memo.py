@@ -1,7 +1,5 @@
 """`Memo`: keeps what is derived from those parts of messages that repeat. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

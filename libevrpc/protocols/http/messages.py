@@ -1,7 +1,5 @@
 """HTTP requests and replies as the rest of the library uses them; `http1` reads and writes them."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from itertools import chain, repeat

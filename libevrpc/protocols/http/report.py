@@ -1,7 +1,5 @@
 """Pages of facts and tables: HTML for browsers, JSON by `Accept`, otherwise text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape

@@ -5,8 +5,6 @@ An engine passes the head of a request to `HttpRoutes.find`, reads the body, and
 what of a reply is sent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from contextvars import Context
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 `routes` decides what a request asks for, and makes its reply.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A fault that concerns one stream ends that stream; only the others end the conne
 comments are sections of RFC 9113.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable
 from typing import Final

@@ -3,8 +3,6 @@
 See RFC 9113, 8.2 and 8.3. Spaces around a value are let through, since grpcio sends them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from enum import Enum

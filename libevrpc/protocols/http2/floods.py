@@ -4,8 +4,6 @@ Frames that answer ours are free: gRPC's clients send a PING for each response t
 and a WINDOW_UPDATE for each message that their program takes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

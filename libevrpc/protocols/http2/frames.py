@@ -1,7 +1,5 @@
 """The numbers of HTTP/2: frames (RFC 9113, 6), settings (6.5.2) and error codes (7)."""
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from typing import Final

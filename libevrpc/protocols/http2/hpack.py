@@ -4,8 +4,6 @@ The blocks that we write use no dynamic table. So they can be made ahead, on any
 in any order; and no secret is exposed to guesses by their length (7.1).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final, NoReturn
 

@@ -1,7 +1,5 @@
 """Decodes the Huffman code of HPACK (RFC 7541, 5.2), a byte at a time."""
 
-from __future__ import annotations
-
 from libevrpc.protocols.http2.frames import ErrorCode, Http2Error
 
 SYMBOLS_BY_LENGTH = {

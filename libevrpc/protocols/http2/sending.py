@@ -3,8 +3,6 @@
 No step looks at all streams, except those that follow the peer's settings.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections import OrderedDict, deque
 from typing import Any, Final

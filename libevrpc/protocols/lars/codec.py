@@ -4,8 +4,6 @@ A frame is a message id and the length of the body, as little-endian 32-bit inte
 libevrpc/proto/lars.proto has the bodies.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address

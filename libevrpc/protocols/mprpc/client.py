@@ -1,7 +1,5 @@
 """The client's end of mprpc, which has a connection for each call. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

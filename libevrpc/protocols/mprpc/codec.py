@@ -18,8 +18,6 @@ their `recv` fails, and their controller reports it.
 A variant has both sizes big-endian, and a length before the reply; its connections stay open.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from google.protobuf.message import DecodeError

@@ -1,7 +1,5 @@
 """The server's end of mprpc: reads requests, writes replies, logs errors; see `codec`."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final, Literal
 

@@ -24,8 +24,6 @@ A *plain* frame is a request or a successful reply without compression, checksum
 field of our extensions. `FrameCutter` reads those without the general decoder.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ bytes (protobuf's guide "Encoding"). Unlike protobuf's messages, they take a nes
 message only in their constructor, and drop unknown fields.
 """
 
-from __future__ import annotations
-
 from functools import cache, cached_property
 from struct import Struct
 from struct import error as struct_error

@@ -5,8 +5,6 @@ their order: one for each stream and each long call. For a peer that reads fragm
 is cut so that it can take many turns.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Hashable

@@ -1,7 +1,5 @@
 """The server's end of PRPC. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

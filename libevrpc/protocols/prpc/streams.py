@@ -8,8 +8,6 @@ A raw stream has no reply that would show that its last messages have arrived. S
 with unconfirmed bytes stays in `closing_streams` until the peer confirms them.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Hashable
 from dataclasses import dataclass, field

@@ -11,8 +11,6 @@ another thread. Of a `UnitWriter`, `body` is thread-safe, and `frame` must be ca
 which frames are sent.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Sized

@@ -1,7 +1,5 @@
 """The client's end of TinyRPC and gee-rpc; see `codec` for the protocol. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

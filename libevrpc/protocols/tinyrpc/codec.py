@@ -12,8 +12,6 @@ and have the `Seq` of their request. The protocol has no error for a wrong optio
 closed.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sized
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ A method with one parameter gets the body, as its type hint says; one with sever
 of a struct as keywords.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 Quoted titles in comments are pages and sections of Consul's HTTP API documentation.
 """
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -7,8 +7,6 @@ A server with an IPv4 and an IPv6 address is two addresses of a name, and DNS do
 they belong together. So the addresses of one family are used: there each one is another server.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import random
 import socket

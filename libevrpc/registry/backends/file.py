@@ -12,8 +12,6 @@ To change the file, write another one and rename it over this one. If a file is 
 the error names the line, and the last valid list stays in use.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Authentication of a server's clients by token and certificate, before any method is looked up."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

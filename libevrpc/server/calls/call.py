@@ -43,8 +43,6 @@ at least one of them notices the other without a lock.
    deferred reply. They are taken under the lock, so each runs once, and are run outside of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Mapping

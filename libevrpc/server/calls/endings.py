@@ -1,7 +1,5 @@
 """How a call has ended: whether that counts against the server, and why it has failed."""
 
-from __future__ import annotations
-
 from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.hangs import NEARLY_ALL
 from libevrpc.call.nested import refuses_identity

@@ -1,7 +1,5 @@
 """How the calls of a pool thread have ended: counters, and the last slow and failed calls."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter, deque
 from typing import Literal, NamedTuple

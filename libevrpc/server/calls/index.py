@@ -1,7 +1,5 @@
 """`CallIndex`: finds the calls of a connection by their deadlines and their ids."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from libevrpc.call.deadlines import Deadlines

@@ -1,7 +1,5 @@
 """The service `evrpc.Internal`: heartbeats, cancellation, descriptions, and operators' commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import NoReturn, Protocol

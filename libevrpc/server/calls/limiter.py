@@ -1,7 +1,5 @@
 """Limits on the calls that a method has at once: fixed, or found from latency and throughput."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 from math import ceil, inf, sqrt

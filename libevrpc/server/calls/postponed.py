@@ -1,7 +1,5 @@
 """`Postponed`: the calls of a connection that start only once its peer has read more replies."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """`Repeats`: logs the first failures and refusals of a kind in full, and then their number."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -20,8 +20,6 @@ stored, and code that changes an input calls `update_shortcut` of the policy, ta
 Add a case for the rule to unit_test/server/test_shortcuts.py, which compares both paths.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

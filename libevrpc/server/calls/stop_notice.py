@@ -1,7 +1,5 @@
 """`StopNotice`: lets the handlers that still run learn that their server is stopping."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

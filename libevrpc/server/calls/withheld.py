@@ -4,8 +4,6 @@ Interceptors and handlers catch exceptions by class, and often put their text in
 text is removed before any of them runs, and not only when the error is sent.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from libevrpc.call.exceptions.classes import make_with

@@ -1,7 +1,5 @@
 """The protocols that share a server's port: a table of them by name."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """`Engines`: finds the protocol of each message on a connection, and keeps an engine for each."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from libevrpc.call.binding import Binding, BindingOwner

@@ -1,7 +1,5 @@
 """`Lifetime`: when and how a server ends a connection: by its timers, or because it stops."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Container

@@ -1,7 +1,5 @@
 """End the connections and calls whose token has been removed from the server's file."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from math import inf

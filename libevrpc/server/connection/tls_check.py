@@ -1,7 +1,5 @@
 """`TlsCheck`: what a server with TLS does before the first message of a connection."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING, Any
 

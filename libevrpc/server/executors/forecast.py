@@ -1,7 +1,5 @@
 """`Forecast`: which of the calls that wait for a worker a stopping server will not finish."""
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Sequence

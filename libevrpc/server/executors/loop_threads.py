@@ -1,7 +1,5 @@
 """The threads of `asyncio.to_thread` on a server's own loop, which a stop treats like workers."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -4,8 +4,6 @@ A call has to travel by its client, so this is an offer. The client answers it o
 no key and it can reach that process. Meanwhile the call keeps its place in the queue.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from itertools import islice

@@ -1,7 +1,5 @@
 """`OwnCalls`: adds the calls that a server's handlers make of batched methods to their batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import Context
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """`Turns`: lets a process run one batch of a method at a time, without deadlocks between them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

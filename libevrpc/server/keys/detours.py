@@ -1,7 +1,5 @@
 """`Detours`: the calls whose slots are not served here. They wait, or go to another server."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass
 from functools import partial

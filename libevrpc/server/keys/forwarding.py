@@ -5,8 +5,6 @@ and checked again. The names in its certificate cannot be checked again, so the 
 them only from a peer whose certificate has all names of its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Sized
 from dataclasses import dataclass, replace

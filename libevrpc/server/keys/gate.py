@@ -1,7 +1,5 @@
 """`Gate`: lets a call of a service with a key start only while this server serves its slot."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial

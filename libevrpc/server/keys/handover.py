@@ -1,7 +1,5 @@
 """`Handover`: closes the slots that a server gives up, empties them, and then releases them."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable

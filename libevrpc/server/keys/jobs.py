@@ -1,7 +1,5 @@
 """`Jobs`: the threads on which a service loads and saves its values."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

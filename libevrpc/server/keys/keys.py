@@ -1,7 +1,5 @@
 """`Keys`: all services with a declared key of one server, from their checks to their stop."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """What /status and /metrics show of the services with a declared key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from libevrpc.observe.metrics import Metric

@@ -1,7 +1,5 @@
 """`PerKey`: the state that a service keeps in memory for each of its keys."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """`KeyedService`: one service with a declared key, in one process."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """The values that one service keeps by key: their holders, loads, saves and evictions."""
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Whether the application can serve: by `set_ready`, and by its check function."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 from collections.abc import Awaitable, Callable

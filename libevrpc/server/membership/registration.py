@@ -1,7 +1,5 @@
 """The registration of a server: announce its address, services and load at its registries."""
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import threading

@@ -1,7 +1,5 @@
 """What operators change about a running server: whether it is drained, its weight, its share."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Collection

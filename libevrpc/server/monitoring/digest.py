@@ -1,7 +1,5 @@
 """A server's part of its digest: its counts, its stuck handlers, and where handlers wait."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 The page has the descriptions as JSON. docs.js shows them as text, and makes ordinary HTTP calls.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache

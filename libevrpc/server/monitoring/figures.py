@@ -1,7 +1,5 @@
 """What /status and /metrics show of one process, and its sum over several."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """The page `/openapi.json`: the methods of typed services that HTTP can call, in OpenAPI 3.1."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """`OwnPages`: the pages that a server shows of itself. Their code is loaded at their first use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

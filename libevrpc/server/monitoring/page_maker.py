@@ -1,7 +1,5 @@
 """Makes the monitoring pages of a server beside its loops, within a share of its processor time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from threading import BoundedSemaphore
 from time import thread_time

@@ -1,7 +1,5 @@
 """The handlers that are running, and which of them are stuck."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from heapq import nsmallest
 from typing import TYPE_CHECKING, NamedTuple

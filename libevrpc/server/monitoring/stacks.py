@@ -5,8 +5,6 @@ Without the GIL, reading a frame that another thread may be running can crash th
 coroutines on the thread of their loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import gc

@@ -7,8 +7,6 @@ https://docs.kernel.org/admin-guide/cgroup-v2.html), version 1 a file for each
 a group was stopped because its own quota was used up; quotas of the groups above apply as well.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """The running totals behind a server's reports."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field

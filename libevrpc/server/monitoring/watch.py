@@ -4,8 +4,6 @@ It runs on the dispatch thread, which no handler can block, and only while there
 call after each check asks for the next one. So an idle server does not wake for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import Counter

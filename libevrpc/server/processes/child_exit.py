@@ -4,8 +4,6 @@ A spawned child exits as any program does. A forked one cannot: Python would fin
 that it has inherited, and so remove its parent's temporary files or close its parent's sessions.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -5,8 +5,6 @@ and ports the child would inherit. `multiprocessing`'s fork server is a new inte
 would need handlers that can be pickled.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

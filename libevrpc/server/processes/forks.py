@@ -1,7 +1,5 @@
 """Make a process that a handler forks an ordinary one, which does none of the server's work."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -13,8 +13,6 @@ the other process.
     before figures: unfinished COUNT | stuck COUNT | counters VALUES_BY_NAME
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Finds the program's objects of certain classes, which no registry lists."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from typing import Any

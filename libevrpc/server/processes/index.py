@@ -1,7 +1,5 @@
 """`process_index`: which of a server's processes this is."""
 
-from __future__ import annotations
-
 _index: int | None = None
 _was_asked_early = False
 

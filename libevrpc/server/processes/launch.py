@@ -1,7 +1,5 @@
 """Start a server of several processes: connect its parts to the parent's and the children's."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

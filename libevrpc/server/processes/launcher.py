@@ -1,7 +1,5 @@
 """`Launcher`: what the parent needs of each way to start its children."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from abc import ABC, abstractmethod

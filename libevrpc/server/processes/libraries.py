@@ -1,7 +1,5 @@
 """What `libevrpc serve` notes about libraries while they are imported, for a later fork."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import importlib.util

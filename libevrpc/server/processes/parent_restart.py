@@ -3,8 +3,6 @@
 It runs its command again, under the same id. That ends their threads and frees their memory.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """`RollingRestart`: decides which child is replaced next. It has no clock and does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """`StopSignals`: handles the signals that stop a program."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

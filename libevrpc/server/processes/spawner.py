@@ -1,7 +1,5 @@
 """Starts each child as a new interpreter, with the parent's own command line."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Makes a decorated method look like an ordinary one, and take its arguments as one does."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

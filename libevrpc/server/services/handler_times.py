@@ -4,8 +4,6 @@ A thread that waits for W and computes for C keeps a core busy for C / (W + C) o
 (W + C) / C threads fill one core. With the GIL, a process can use no more than that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from time import process_time, thread_time

@@ -1,7 +1,5 @@
 """The methods of a server: one entry for each, and the table that finds them without a lock."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The services of a server, as its descriptions, pages and registries need them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

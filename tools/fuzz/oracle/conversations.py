@@ -4,8 +4,6 @@ h2 raises if we exceed a window or a frame size, or send on a closed stream. At 
 that was not reset must have got all its messages, and our engine must hold nothing.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 They differ in one direction on purpose: h2 ends the connection for faults of a single stream.
 """
 
-from __future__ import annotations
-
 import re
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Header blocks: hpack and our decoder must read the same, and refuse the same."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

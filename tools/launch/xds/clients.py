@@ -1,7 +1,5 @@
 """Start unmodified clients of grpcio and Node that find their servers by xDS, and such servers."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

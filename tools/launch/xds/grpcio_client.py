@@ -4,8 +4,6 @@ For each line on standard input it makes that many further calls, and prints as 
 have answered since the last line, and the errors.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """A minimal ADS client with one blocking connection; the caller drives each send and read."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections import deque

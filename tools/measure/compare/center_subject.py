@@ -1,7 +1,5 @@
 """Measure our centers: a report registers a name, and a watcher reads the served map."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import threading

@@ -1,7 +1,5 @@
 """etcd as a subject: keys under leases below one prefix, watched. Uses grpcio."""
 
-from __future__ import annotations
-
 import itertools
 import queue
 import sys

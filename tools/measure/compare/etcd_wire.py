@@ -6,8 +6,6 @@ would be the gateway's. The messages are declared here by name and number, so th
 another protobuf version are needed.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc

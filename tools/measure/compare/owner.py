@@ -4,8 +4,6 @@ python tools/measure/compare/owner.py zookeeper|etcd HOSTS NAME TIMEOUT_S
 python tools/measure/compare/owner.py center HOSTS NAME STATE_DIR
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The common interface of the compared systems: ZooKeeper, etcd and centers."""
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Run one trial: a new cluster, each fault once, then the load."""
 
-from __future__ import annotations
-
 import statistics
 import tempfile
 import threading

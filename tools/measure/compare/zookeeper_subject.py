@@ -1,7 +1,5 @@
 """ZooKeeper as a subject: ephemeral nodes below one folder, children watched. Uses kazoo."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Find the moment at which the last of many clients has learnt something."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Response headers are not decoded: a call has failed if it ends while a message i
 The windows for sending are not tracked, since a peer sends a few bytes a second.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass

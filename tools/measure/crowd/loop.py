@@ -1,7 +1,5 @@
 """Serve thousands of connections on one thread, in the same way for each measured system."""
 
-from __future__ import annotations
-
 import gc
 import heapq
 import itertools

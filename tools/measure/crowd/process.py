@@ -1,7 +1,5 @@
 """Run an object in a process of its own, and call its methods."""
 
-from __future__ import annotations
-
 import multiprocessing
 import resource
 from collections.abc import Callable

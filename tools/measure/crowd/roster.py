@@ -1,7 +1,5 @@
 """Count the running servers that a system has removed or suspected."""
 
-from __future__ import annotations
-
 EVERYWHERE = "fleet.Everywhere"
 """The service that every server offers beside its own, as with health checks or reflection."""
 

@@ -4,8 +4,6 @@ It calls `Echo.echo` with keys, from a few threads, and records each call with t
 at that time. Ends after SIGTERM, when all running calls have returned.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -14,8 +14,6 @@ Two more are figures, not verdicts: how long two centers claimed to lead at the 
 most and at least, and how old the map was that a center served.
 """
 
-from __future__ import annotations
-
 import bisect
 import json
 import os

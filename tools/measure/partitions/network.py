@@ -5,8 +5,6 @@ its standard input ends. So namespaces, links, rules and processes inside always
 process, also after SIGKILL. The addresses, from 192.0.2.0/24 for examples, exist only inside.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

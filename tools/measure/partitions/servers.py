@@ -4,8 +4,6 @@ Each serves a plain object called SERVICE on its own port and reports to the reg
 signal can freeze them all at once. Prints their addresses in one line.
 """
 
-from __future__ import annotations
-
 import sys
 
 from libevrpc import RpcServer

@@ -4,8 +4,6 @@ Centers are the hosts `center-1`, `center-2` and so on. Servers, clients, observ
 calling thread itself are on the host `edge`, which is cut off only if a test requests it.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Iterator

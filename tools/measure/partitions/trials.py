@@ -3,8 +3,6 @@
 Tests repeat each fault a few times, `tools/measure/faults.py` twenty times.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ and records the replies. It uses sockets and the message format, not the client 
 time-out it drops the request and the connection. Ends after SIGTERM.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Draws a type, a changed version of it and values of both, and tells what arrives unchanged."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from dataclasses import dataclass, replace

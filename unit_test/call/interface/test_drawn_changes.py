@@ -1,7 +1,5 @@
 """The comparison passes no drawn change of a type that the real codecs fail or misread."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from random import Random

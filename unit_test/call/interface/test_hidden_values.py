@@ -1,7 +1,5 @@
 """No description or page shows a value that `repr` hides, and `breaking` does not miss it."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from typing import Any

@@ -1,7 +1,5 @@
 """The verdict on each kind of change that neither the real calls nor the drawn types reach."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

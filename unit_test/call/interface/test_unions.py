@@ -1,7 +1,5 @@
 """Unions without tags are compared member by member, and options of the schema do not count."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

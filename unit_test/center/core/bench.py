@@ -1,7 +1,5 @@
 """Feed single events to one node; the test controls when its writes complete."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

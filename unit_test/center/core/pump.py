@@ -1,12 +1,12 @@
 """Whole clusters in memory: nodes, a delay, disks and cuts, under one virtual clock."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any
+
+from sim.world import PlainPlanner
 
 from center.core.codec import decode, encode
 from center.core.events import (
@@ -33,7 +33,6 @@ from center.core.events import (
 from center.core.messages import State
 from center.core.node import Node
 from center.core.record import Record, Voters
-from center.sim.world import PlainPlanner
 from libevrpc.cluster.clustermap import ClusterMap
 
 DELAY_S = 0.001

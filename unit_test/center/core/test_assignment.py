@@ -1,7 +1,5 @@
 """Assignment: even, total, the same everywhere, and as little moved as the weights ask for."""
 
-from __future__ import annotations
-
 import random
 import struct
 import zlib

@@ -1,7 +1,5 @@
 """First boots, wiped and damaged disks, other lists and other clusters."""
 
-from __future__ import annotations
-
 from center.core.messages import Inquiry, Introduction, Put, Report, State
 from center.core.record import MapRecord
 from libevrpc.cluster.clustermap import ClusterMap

@@ -3,8 +3,6 @@
 Elections after kills, cuts and pauses are in `unit_test/center/scenarios`, with their traces.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The log lines about missing leaders and silent centers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

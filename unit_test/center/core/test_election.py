@@ -1,7 +1,5 @@
 """Elections, one machine at a time: the scenarios that broke FastLeaderElection before."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

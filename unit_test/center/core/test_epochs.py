@@ -1,7 +1,5 @@
 """Messages of other epochs, tries and lists: each test needs one comparison that no other needs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from center.core.events import (

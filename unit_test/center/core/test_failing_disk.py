@@ -1,7 +1,5 @@
 """A center whose disk fails neither leads nor follows, until the disk writes again."""
 
-from __future__ import annotations
-
 import pytest
 
 from center.core.events import ServerReport

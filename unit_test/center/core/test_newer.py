@@ -1,7 +1,5 @@
 """Clients that hold a newer map than centers with restored disks: the leader continues above it."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

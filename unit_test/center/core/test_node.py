@@ -1,7 +1,5 @@
 """One center, with any messages of the others."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

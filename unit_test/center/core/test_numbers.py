@@ -1,7 +1,5 @@
 """Numbers and sizes that no center sends: such messages are ignored, and cost little memory."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

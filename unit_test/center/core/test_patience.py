@@ -1,7 +1,5 @@
 """Slow is not dead, and hung is not healthy: pauses, slow and hung disks, and absent centers."""
 
-from __future__ import annotations
-
 import pytest
 
 from center.core.events import ServerReport, Tick, Timing

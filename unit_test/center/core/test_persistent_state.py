@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from center.core import lease as lease_module

@@ -1,7 +1,5 @@
 """When a leader plans, how long that may take, and what becomes of what it planned."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NoReturn
 

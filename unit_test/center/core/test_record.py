@@ -1,7 +1,5 @@
 """What a center may go on from: the record of its own list, or of an earlier one."""
 
-from __future__ import annotations
-
 from center.core.record import Record, Voters
 
 

@@ -1,7 +1,5 @@
 """Servers of a whole cluster: registration, forwarding, departures, expiry, leader changes."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Centers with different settings: no new leader before the lease of the old one has ended."""
 
-from __future__ import annotations
-
 import pytest
 
 from center.core.events import LinkDown, Timing

@@ -3,8 +3,6 @@
 `pytest unit_test/center/scenarios --record-traces` writes them anew; then read what has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

@@ -9,8 +9,6 @@ vote; `epoch` and `map` are what is durable. `<3` is a message of center 3. Ping
 answers are written down only when they differ from the last ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

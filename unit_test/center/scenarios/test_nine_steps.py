@@ -1,7 +1,5 @@
 """The nine steps of the election, all of them visible in one trace: `traces/nine_steps.txt`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """What ZooKeeper's tests do not try: cuts of one direction, pauses, wiped disks, all sizes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

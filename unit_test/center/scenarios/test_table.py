@@ -56,8 +56,6 @@ Without a counterpart, and what stands there instead:
   the procedure; lists that differ do not count each other's votes (F25).
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

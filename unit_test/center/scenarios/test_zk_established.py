@@ -1,7 +1,5 @@
 """A center among others that have a leader, or say so: F10, F12, F14-F19, F21, F25-F27, F30."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

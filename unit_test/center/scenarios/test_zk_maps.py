@@ -1,7 +1,5 @@
 """What becomes of maps and promises when leaders change: F22-F24, F28, F29, F31."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

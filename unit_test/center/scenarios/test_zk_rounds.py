@@ -1,7 +1,5 @@
 """Which center is elected, in which round: F1-F9, F11, F13 of the table in `test_table`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,11 +1,27 @@
 """Each checker raises on a violation made by hand, and only then."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
+from sim.checker import Checker, Checkers, MapHistory, PlannedMap, Violation
+from sim.invariants import (
+    ClientMaps,
+    CommittedCopies,
+    DurableMessages,
+    LastServer,
+    Leases,
+    LinearHistory,
+    ListOrder,
+    MassSilence,
+    NeverBack,
+    OneLeader,
+    QuorumContact,
+    ServerEvidence,
+    ServerExpiry,
+    SlotOwners,
+)
+from sim.world import voters_of
 
 from center.core.messages import (
     Acceptance,
@@ -24,24 +40,6 @@ from center.core.messages import (
     Stored,
 )
 from center.core.record import MapRecord, Record
-from center.sim.checker import Checker, Checkers, MapHistory, PlannedMap, Violation
-from center.sim.invariants import (
-    ClientMaps,
-    CommittedCopies,
-    DurableMessages,
-    LastServer,
-    Leases,
-    LinearHistory,
-    ListOrder,
-    MassSilence,
-    NeverBack,
-    OneLeader,
-    QuorumContact,
-    ServerEvidence,
-    ServerExpiry,
-    SlotOwners,
-)
-from center.sim.world import voters_of
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 
 SERVICE = "echo.EchoService"

@@ -1,15 +1,13 @@
 """Simulated servers that own keys. `test_seeds.py` looks for the bugs that are planted in them."""
 
-from __future__ import annotations
-
 import pytest
+from sim import __main__ as program
+from sim.checker import Violation
+from sim.generator import draw_keyed_scenario
+from sim.play import Outcome, play, play_keyed_seed
+from sim.scenario import Restore, Scenario, ServerSpell, Spell
+from sim.world import Trace
 
-from center.sim import __main__ as program
-from center.sim.checker import Violation
-from center.sim.generator import draw_keyed_scenario
-from center.sim.play import Outcome, play, play_keyed_seed
-from center.sim.scenario import Restore, Scenario, ServerSpell, Spell
-from center.sim.world import Trace
 from libevrpc.cluster.ownership import Owner
 
 pytestmark = [pytest.mark.sim, pytest.mark.timeout(240), pytest.mark.untraced]

@@ -1,15 +1,13 @@
 """The centers list changes in a simulated cluster, and no invariant is broken."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest
-
-from center.sim.__main__ import shrink, source
-from center.sim.cluster import is_allowed_change
-from center.sim.play import Outcome, play
-from center.sim.scenario import (
+from sim.__main__ import shrink, source
+from sim.cluster import is_allowed_change
+from sim.mutations import applied, mutation_of
+from sim.play import Outcome, play
+from sim.scenario import (
     ConnectionEvents,
     Crash,
     Cut,
@@ -21,8 +19,8 @@ from center.sim.scenario import (
     Scenario,
     Target,
 )
-from center.sim.world import Trace, voters_of
-from unit_test.center.sim.mutations import applied, mutation_of
+from sim.world import Trace, voters_of
+
 from unit_test.center.sim.test_shrink import read
 
 pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]

@@ -1,8 +1,5 @@
 """Simulated clusters with random faults: every invariant holds, and planted bugs are found."""
 
-from __future__ import annotations
-
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -10,14 +7,13 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-
-from center.sim import __main__ as program
-from center.sim.checker import Violation
-from center.sim.play import Outcome, play_seed
-from center.sim.scenario import Scenario
-from center.sim.world import Trace
-from unit_test.center.sim import mutations
-from unit_test.center.sim.mutations import MUTATIONS, Mutation, first_outcome, mutation_of
+from sim import __main__ as program
+from sim import mutations
+from sim.checker import Violation
+from sim.mutations import MUTATIONS, Mutation, first_outcome, mutation_of
+from sim.play import Outcome, play_seed
+from sim.scenario import Scenario
+from sim.world import Trace
 
 pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]
 
@@ -26,14 +22,14 @@ ROOT = Path(__file__).resolve().parents[3]
 
 def run_apart(*lines: str) -> str:
     """Run code in another process, because the fork server of a pool would outlive the test."""
-    code = "\n".join(("from center.sim.__main__ import *", *lines))
-    return subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT)
+    code = "\n".join(("from sim.__main__ import *", *lines))
+    return subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT / "tools")
 
 
 @pytest.mark.slow
 def test_seeds_are_played_once_and_in_order_by_several_processes() -> None:
     printed = run_apart(
-        "import center.sim.__main__ as program",
+        "import sim.__main__ as program",
         "program.CHUNK = 2",
         "for each in outcomes(range(3), 2): print(verdict(each))",
     )
@@ -88,7 +84,7 @@ def violation_without_a_bug(play: Callable[[int], Outcome], seed: int) -> Violat
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_a_planted_bug_is_found(mutation: Mutation) -> None:
     outcome = first_outcome(mutation.name, [mutation.seed])
-    assert outcome is not None, "look for another seed: python -m center.sim --mutants"
+    assert outcome is not None, "look for another seed: python tools/sim --mutants"
     assert outcome.violation.invariant == mutation.invariant
     assert violation_without_a_bug(mutation.play, mutation.seed) is None
 
@@ -112,26 +108,11 @@ def test_the_program_looks_for_planted_bugs(
     assert [line[37:47].split() for line in lines] == [["0", "I13"], ["-", "-"]]
     assert verdict == "2 mutations, 1 unseen by 1 seeds from 0"
     printed = run_apart(
-        "from unit_test.center.sim import mutations",
+        "from sim import mutations",
         "mutations.MUTATIONS = [mutations.mutation_of('nothing durable')]",
         "raise SystemExit(main(['--mutants', '--seeds', '1']))",
     )
     assert printed.endswith("1 mutations, 0 unseen by 1 seeds from 0\n")
-
-
-@pytest.mark.slow
-def test_an_installed_simulator_has_no_planted_bugs_and_explains_it(tmp_path: Path) -> None:
-    for package in ("center", "libevrpc"):
-        shutil.copytree(ROOT / package, tmp_path / package)
-    done = subprocess.run(
-        [sys.executable, "-m", "center.sim", "--mutants"],
-        capture_output=True,
-        text=True,
-        check=False,
-        cwd=tmp_path,
-    )
-    assert done.returncode == 2
-    assert "needs a source checkout" in done.stderr
 
 
 @pytest.mark.slow

@@ -1,18 +1,16 @@
 """A failing scenario is made smaller, and printed as Python that can be kept as a test."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest
-
-from center.sim import __main__ as program
-from center.sim import scenario as scenarios
-from center.sim.__main__ import shrink, source
-from center.sim.checker import Violation
-from center.sim.generator import draw_scenario
-from center.sim.play import Outcome, play
-from center.sim.scenario import (
+from sim import __main__ as program
+from sim import scenario as scenarios
+from sim.__main__ import shrink, source
+from sim.checker import Violation
+from sim.generator import draw_scenario
+from sim.mutations import applied, mutation_of
+from sim.play import Outcome, play
+from sim.scenario import (
     Cut,
     Fault,
     Moment,
@@ -22,7 +20,6 @@ from center.sim.scenario import (
     StepCrash,
     Target,
 )
-from unit_test.center.sim.mutations import applied, mutation_of
 
 pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]
 

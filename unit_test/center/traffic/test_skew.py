@@ -7,10 +7,9 @@ from pathlib import Path
 from random import Random
 
 import pytest
-
-from center.traffic import skew
-from center.traffic.keyed import KeyedCluster
-from center.traffic.skew import Skew, play_seed
+from traffic import skew
+from traffic.keyed import KeyedCluster
+from traffic.skew import Skew, play_seed
 
 pytestmark = [
     pytest.mark.spread,

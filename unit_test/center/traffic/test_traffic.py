@@ -7,12 +7,10 @@ from dataclasses import replace
 from statistics import fmean
 
 import pytest
-
-from center.core.weights import Weights
-from center.traffic.cluster import Cluster
-from center.traffic.loop import VirtualLoop
-from center.traffic.results import TOLERANCE, Tally, compare, simplest_baseline
-from center.traffic.scenarios import (
+from traffic.cluster import Cluster
+from traffic.loop import VirtualLoop
+from traffic.results import TOLERANCE, Tally, compare, simplest_baseline
+from traffic.scenarios import (
     HIGH_LOAD,
     SCENARIOS,
     Call,
@@ -22,7 +20,9 @@ from center.traffic.scenarios import (
     Trouble,
     calls_of,
 )
-from center.traffic.servers import DefaultServer, PlainServer, machines_of, shared_queue
+from traffic.servers import DefaultServer, PlainServer, machines_of, shared_queue
+
+from center.core.weights import Weights
 from libevrpc import Balancer, StatusCode
 from libevrpc.client.router import Router
 
@@ -305,7 +305,7 @@ def test_the_simplest_baseline_has_the_same_outcomes(name, routing):
 
 @pytest.mark.slow
 def test_the_command_gives_the_same_results_in_every_process(monkeypatch):
-    words = "-m center.traffic --seeds 1 --scenarios recovers --servers 4 --clients 5 --json"
+    words = "tools/traffic --seeds 1 --scenarios recovers --servers 4 --clients 5 --json"
     words += " --edition 0.4"
     outputs = set()
     for hash_seed in "12":

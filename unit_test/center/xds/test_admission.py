@@ -1,7 +1,5 @@
 """Whom a center admits to xDS, and to what else."""
 
-from __future__ import annotations
-
 import http.client
 import logging
 import ssl

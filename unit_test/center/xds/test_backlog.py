@@ -1,7 +1,5 @@
 """What counts as waiting for a client, and which clients count as not reading."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

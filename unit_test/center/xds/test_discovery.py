@@ -1,7 +1,5 @@
 """The discovery service on its server, with maps that the tests make and bare streams."""
 
-from __future__ import annotations
-
 import random
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The list of servers that xDS clients get: which servers it has, and their weights."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The xDS protocol on one stream: versions, nonces, rejections and names that do not exist."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Bytes and types that the tests of gob share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path

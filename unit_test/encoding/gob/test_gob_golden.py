@@ -1,7 +1,5 @@
 """Gob as Go writes it, read and written: `support/golden/gob/values.txt` and TinyRPC's calls."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Wrong gob: each fault has its own error, and costs neither time nor memory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Types that encode themselves are defined as such, and values may carry a type hint."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Values and type hints: what goes out comes back, what gob has no type for is refused by name."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field, make_dataclass
 from types import SimpleNamespace

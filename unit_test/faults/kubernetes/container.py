@@ -4,8 +4,6 @@ Every image stands for the Python of this test with the project's source, and ha
 `ENV` of config/deploy/Dockerfile.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -1,7 +1,5 @@
 """A real etcd, API server and controller manager, on the loopback of a network namespace."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -4,8 +4,6 @@ The real controllers decide which pods exist. This module runs them, and reports
 It restarts no container, since a restart is a fault in these tests.
 """
 
-from __future__ import annotations
-
 import http.client
 import ipaddress
 import threading

@@ -1,7 +1,5 @@
 """The commands of docs/howto/kubernetes.md, on a real control plane with a stand-in kubelet."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Where the real scheduler puts the centers."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack, closing
 from pathlib import Path

@@ -3,8 +3,6 @@
 `libevrpc describe unit_test.interop.compat.test_interface:NAME --json` has written the samples.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Documented module names lead to the modules that have moved."""
 
-from __future__ import annotations
-
 from libevrpc.core import gob as documented
 from libevrpc.encoding import gob
 

@@ -1,7 +1,5 @@
 """Data that the released commits stored still opens; `write_stored.py` wrote it."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

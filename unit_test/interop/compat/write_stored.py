@@ -10,8 +10,6 @@ a saved description and the folders of `keygen`, without keys and certificates. 
 part of what is stored; they are loopback addresses that no other test uses.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

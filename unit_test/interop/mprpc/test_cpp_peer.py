@@ -1,7 +1,5 @@
 """A C++ program with mprpc's bytes and ZooKeeper nodes calls our server, and is called by us."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A client that sends raw bytes of HTTP and reads answers."""
 
-from __future__ import annotations
-
 import json
 import socket
 from http.client import HTTPResponse

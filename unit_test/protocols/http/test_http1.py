@@ -1,7 +1,5 @@
 """HTTP/1.1 of one connection, from bytes to requests and back, at every cut."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

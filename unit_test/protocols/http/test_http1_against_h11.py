@@ -1,7 +1,5 @@
 """Damaged requests are read as h11 reads them, or refused: a second opinion on where they end."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 from random import Random

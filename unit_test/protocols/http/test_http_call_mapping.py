@@ -1,7 +1,5 @@
 """Content type, deadline, metadata and errors of a call in HTTP."""
 
-from __future__ import annotations
-
 import pytest
 
 from libevrpc.encoding.compress import CompressType

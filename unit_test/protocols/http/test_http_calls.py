@@ -1,7 +1,5 @@
 """Calls over HTTP on the port of a real server, byte by byte."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

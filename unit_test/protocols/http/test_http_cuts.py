@@ -1,7 +1,5 @@
 """HTTP, PRPC and pages mixed on one connection: the answers do not depend on how bytes arrive."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Without httptools, all but HTTP works, and errors name the missing package."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

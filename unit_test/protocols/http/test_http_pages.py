@@ -1,7 +1,5 @@
 """Pages beside calls, and CONNECT to other protocols."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

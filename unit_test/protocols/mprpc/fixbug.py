@@ -1,7 +1,5 @@
 """The sample's messages and services, for tests: samples are no package."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 import threading

@@ -1,7 +1,5 @@
 """mprpc's API: configuration file, provider, channel, and a controller that names the step."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A client of mprpc's providers: servers of libevrpc, and peers with scripted bytes."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

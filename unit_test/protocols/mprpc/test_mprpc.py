@@ -1,7 +1,5 @@
 """mprpc's requests and replies: the documented example, every cut, wrong headers."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import pytest

@@ -1,7 +1,5 @@
 """mprpc on a server's port: bare replies and an end, resets for whatever went wrong."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The sample `mprpc_user`: by one command, through a real ZooKeeper, and with wrong arguments."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What the PRPC tests share: frames by hand, events as plain values, cuts."""
 
-from __future__ import annotations
-
 import itertools
 
 from fuzz.plain_frames import GeneralDecoder

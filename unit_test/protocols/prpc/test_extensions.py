@@ -1,7 +1,5 @@
 """Hellos in user_fields, and when a silent server is pinged or counts as dead."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

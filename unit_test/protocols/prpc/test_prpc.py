@@ -1,7 +1,5 @@
 """The dispatch rules and limits of a PRPC decoder, one claim a test."""
 
-from __future__ import annotations
-
 import pytest
 
 from libevrpc.errors import Errno, ProtocolError

@@ -1,7 +1,5 @@
 """What encoders write: golden bytes, limits, the memory of constant parts."""
 
-from __future__ import annotations
-
 import pytest
 
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, RpcError

@@ -1,7 +1,5 @@
 """Bytes of a live brpc 1.17, and of its dispatch rules: `unit_test/support/golden/*.hex`."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What holds for any bytes in any cut, on both sides."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import pytest

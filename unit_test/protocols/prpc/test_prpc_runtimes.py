@@ -1,7 +1,5 @@
 """The golden bytes on each implementation of protobuf, one process each."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A client of TinyRPC and gee-rpc: servers of libevrpc, and peers with scripted bytes."""
 
-from __future__ import annotations
-
 import queue
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The handshake with servers of TinyRPC and gee-rpc, byte for byte, and how it fails."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """TinyRPC's API on top of libevrpc, as its samples use it."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """TinyRPC's stream: its captured bytes, both dialects, every codec, any cut, every refusal."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """TinyRPC and gee-rpc on a server's port: both dialects, three codecs, errors that end nothing."""
 
-from __future__ import annotations
-
 import http.client
 import logging
 import socket

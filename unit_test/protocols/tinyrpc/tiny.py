@@ -1,7 +1,5 @@
 """Shared by tests of TinyRPC's client: the sample's arguments, and a scripted server."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass

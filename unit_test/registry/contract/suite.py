@@ -1,7 +1,5 @@
 """The contract of every registry. A test file per adapter runs it: see `harness.py`."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from pathlib import Path

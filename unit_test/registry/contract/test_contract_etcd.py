@@ -1,7 +1,5 @@
 """The contract on etcd, in our own layout."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

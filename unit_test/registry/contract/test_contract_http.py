@@ -1,7 +1,5 @@
 """The contract on an HTTP registry of ours: a process that can be killed and restarted."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The contract on ZooKeeper, in our layout."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

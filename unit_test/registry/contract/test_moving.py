@@ -1,7 +1,5 @@
 """A running service moves to another registry without a failed call."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack

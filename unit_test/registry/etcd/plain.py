@@ -1,7 +1,5 @@
 """Plain HTTP requests to etcd's gateway, independent of our client."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

@@ -1,7 +1,5 @@
 """A relay to one member of etcd that can break connections and drop the messages of watches."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import select

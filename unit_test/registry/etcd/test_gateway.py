@@ -1,7 +1,5 @@
 """Requests to etcd's gateway: members that fail, and answers of other programs."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

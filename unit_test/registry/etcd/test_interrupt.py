@@ -1,7 +1,5 @@
 """A wake ends requests to frozen members when a server or client starts or stops."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The keys of a server in a real etcd, and when they are deleted."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

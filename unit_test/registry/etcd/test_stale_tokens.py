@@ -1,7 +1,5 @@
 """An expired token is replaced, for every request and every version of the gateway."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

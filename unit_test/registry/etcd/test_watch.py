@@ -1,7 +1,5 @@
 """Watches that break, fall silent or start too late, on a real etcd behind a relay."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 

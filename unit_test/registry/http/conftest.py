@@ -1,7 +1,5 @@
 """Registries on the port of a server, in this process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path

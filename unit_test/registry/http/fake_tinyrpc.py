@@ -4,8 +4,6 @@ It supports its two headers, GET and POST, and nothing else: no removal, records
 servers are removed at the next GET. A test can replace its answers.
 """
 
-from __future__ import annotations
-
 import socketserver
 import threading
 from collections.abc import Callable

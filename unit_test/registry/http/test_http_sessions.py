@@ -1,7 +1,5 @@
 """The two sessions at an HTTP registry, step by step."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

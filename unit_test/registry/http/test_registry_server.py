@@ -1,7 +1,5 @@
 """The HTTP registry as its peers see it: the bytes of the originals, and our additions."""
 
-from __future__ import annotations
-
 import json
 import stat
 import subprocess

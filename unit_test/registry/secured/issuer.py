@@ -1,7 +1,5 @@
 """Certificates for the tests of secured registries, as files and as the options of a target."""
 
-from __future__ import annotations
-
 import itertools
 import ssl
 from datetime import UTC, datetime

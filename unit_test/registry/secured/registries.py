@@ -1,7 +1,5 @@
 """Real registries that require TLS, a client certificate and, where they can, a user or token."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

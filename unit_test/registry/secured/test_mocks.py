@@ -1,7 +1,5 @@
 """TLS with peers that do what the real registries of the tests do not, or not on demand."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """Calls in mprpc's layout go to the present provider of their method."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Three nodes of ZooKeeper, some of them killed or frozen, while calls go on: none may fail."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Paths and values of both layouts in ZooKeeper, and the options of a target."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The nodes in ZooKeeper as another client reads and writes them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Any

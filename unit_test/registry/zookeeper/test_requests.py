@@ -1,7 +1,5 @@
 """Requests to ZooKeeper: refusals, missing answers and nodes that change meanwhile."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

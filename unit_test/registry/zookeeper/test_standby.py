@@ -1,7 +1,5 @@
 """Which server has a node: after a crash, on standby and with equal addresses."""
 
-from __future__ import annotations
-
 import pytest
 from launch.zookeeper import ZooKeeperCluster
 

@@ -1,7 +1,5 @@
 """A plain kazoo client, and our adapter's sessions without the engine's threads."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import os

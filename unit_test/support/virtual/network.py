@@ -8,8 +8,6 @@ A socket that does not block gets EAGAIN until its handshake would be over, and 
 the end of the stream. Tests of those parts of TCP need real sockets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import itertools

@@ -1,7 +1,5 @@
 """`Scheduler`: runs one thread at a time, and advances the clock when all threads wait."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

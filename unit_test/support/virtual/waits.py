@@ -3,8 +3,6 @@
 Each replacement behaves like its original on a thread in real time, such as one of pytest.
 """
 
-from __future__ import annotations
-
 import math
 import queue
 import select

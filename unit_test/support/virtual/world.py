@@ -9,8 +9,6 @@ part. Loops are never handed over to workers. Threads are never preempted; for t
 unit_test/races.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

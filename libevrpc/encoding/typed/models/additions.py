@@ -8,8 +8,6 @@ C. Those that lack only constants share their mark. The constants follow it dire
 receiver can remove both without decoding them (prefixes.py).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import cached_property, lru_cache

@@ -10,8 +10,6 @@ Each default is tried once, by the schema of its field alone. That cannot show w
 of the whole model do with it, so the writers still read back a model that has any.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import enum

@@ -8,8 +8,6 @@ The dump leaves out the fields that were not set, so that the receiver has the s
 is read back: only those fields if each is validated on its own, and otherwise the whole value.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

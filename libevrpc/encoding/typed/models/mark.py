@@ -5,8 +5,6 @@ has its marks in a *note* behind the value, written as whitespace. That is the o
 every parser must skip (RFC 8259, section 2). The note lists each mark's offset and entries.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import product

@@ -15,8 +15,6 @@ The server tries that too. If it gives another value, the reply gets an entry th
 for which only a proxy fails the call. A reply without any map cannot say that, and is not sent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """Lets a model read its own JSON although it has aliases for only one direction."""
 
-from __future__ import annotations
-
 from libevrpc.encoding.typed.contents import put
 from libevrpc.encoding.typed.other_types import Plain
 from libevrpc.encoding.typed.places import Place, places_in

@@ -10,8 +10,6 @@ Such a *prefix* is examined once, and then cut from each object that has it. All
 msgspec finds where each object begins, so that no text or number is ever taken for a prefix.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """`Schema`: Pydantic's validator and serializer of one hint, with errors that name the field."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping

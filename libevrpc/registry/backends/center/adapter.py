@@ -1,7 +1,5 @@
 """The client's end of the `center://` registry: it gets the map from the centers."""
 
-from __future__ import annotations
-
 import random
 import secrets
 import threading

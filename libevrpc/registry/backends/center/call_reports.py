@@ -1,7 +1,5 @@
 """What a client reports of its own calls, in the requests that it sends to a center anyway."""
 
-from __future__ import annotations
-
 import os
 import sys
 from math import inf

@@ -4,8 +4,6 @@ Each process examines its own counts. A center keeps the digest encoded, and rea
 page or a status, so thousands of them cost it no more than the bytes.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from itertools import zip_longest

@@ -3,8 +3,6 @@
 The results arrive on the background loop and are put into a queue, which those threads read.
 """
 
-from __future__ import annotations
-
 import queue
 import socket
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Keeps the services with a declared key of one server up to date with the map, and claims them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

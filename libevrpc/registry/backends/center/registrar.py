@@ -1,7 +1,5 @@
 """The server's end of the `center://` registry: it reports to the centers."""
 
-from __future__ import annotations
-
 import random
 import secrets
 import threading

@@ -5,8 +5,6 @@ begins at the step after which its calls exceed their noticeable share by most, 
 test. It lasts while the last minute has at least half of that share.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence

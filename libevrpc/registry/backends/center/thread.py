@@ -6,8 +6,6 @@ They do not use the engine of the other registries (`announcer.py`, `watcher.py`
 themselves decide which of them a server or a client asks.
 """
 
-from __future__ import annotations
-
 import math
 import queue
 import random

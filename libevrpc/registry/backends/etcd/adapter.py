@@ -24,8 +24,6 @@ lease, so the end of the old lease deletes nothing that is in use. A server that
 lease, which deletes only what is still attached to it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import selectors

@@ -3,8 +3,6 @@
 With TLS, `grpc_client.py` takes the gateway's place.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Callable, Mapping

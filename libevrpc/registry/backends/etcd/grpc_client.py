@@ -6,8 +6,6 @@ etcd's server/embed/serve.go). So this module translates as the gateway does, an
 members, tokens and watches in `gateway.py` hold for both.
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ JSON: keys and values in base64, 64-bit numbers as strings, zero values left out
 stream of lines, each `{"result": ...}` or `{"error": ...}`. Unknown fields are ignored.
 """
 
-from __future__ import annotations
-
 import base64
 from dataclasses import dataclass
 from typing import Annotated

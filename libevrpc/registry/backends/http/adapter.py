@@ -5,8 +5,6 @@ them lists. Our own registries (`libevrpc/server/http_registry.py`) also store s
 tags and limit, and answer a waiting client when the list changes.
 """
 
-from __future__ import annotations
-
 import itertools
 import secrets
 from collections.abc import Mapping

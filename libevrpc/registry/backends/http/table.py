@@ -8,8 +8,6 @@ add bodies: a server sends its record with each POST, and a client that accepts 
 records with each GET. With WAIT_HEADER and VERSION_HEADER a GET is answered when the list changes.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import zlib

@@ -1,7 +1,5 @@
 """The `lars://` target: the agent of this host lists the servers and chooses among them."""
 
-from __future__ import annotations
-
 from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.balancers import LarsBalancer
 from libevrpc.balancing.breaker import BreakerPolicy

@@ -25,8 +25,6 @@ alone. Then this server is on standby: it watches the node, and creates its own 
 gone. This is usual in mprpc's layout, where a second provider of a method waits for the first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 from collections.abc import Callable

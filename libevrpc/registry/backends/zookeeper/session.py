@@ -10,8 +10,6 @@ credentials were refused, or a request was never answered) is replaced here. Bot
 `losses`, and the users write their nodes again.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import errno

@@ -4,8 +4,6 @@ L1: after the faults the centers agree on a leader. L2: a follower that is cut o
 changes no leader. L3: a restarted follower follows after one exchange of messages.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,12 +12,12 @@ from typing import assert_never
 
 from center.core.messages import State
 from center.core.record import Voters
-from center.sim.centers import CenterHost
-from center.sim.checker import Violation
-from center.sim.cluster import Cluster
-from center.sim.generator import draw_keyed_scenario, draw_scenario
-from center.sim.keyed_servers import KeyedServer
-from center.sim.scenario import (
+from sim.centers import CenterHost
+from sim.checker import Violation
+from sim.cluster import Cluster
+from sim.generator import draw_keyed_scenario, draw_scenario
+from sim.keyed_servers import KeyedServer
+from sim.scenario import (
     AccessCut,
     ClientCrash,
     ConnectionEvents,
@@ -43,7 +41,7 @@ from center.sim.scenario import (
     Target,
     WrongList,
 )
-from center.sim.world import Trace, World, voters_of
+from sim.world import Trace, World, voters_of
 
 __all__ = ["Outcome", "play", "play_keyed_seed", "play_seed"]
 

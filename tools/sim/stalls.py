@@ -3,15 +3,13 @@
 They have no other faults, so more can be asked of the cluster than that it recovers in the end.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 
 from center.core.election import majority
 from center.core.record import NO_STAMP, MapRecord, Voters
-from center.sim.checker import Checker, PlannedMap, Violation
-from center.sim.scenario import Crash, DiskFault, Isolation, Pause, Scenario, ServerLeave, Target
+from sim.checker import Checker, PlannedMap, Violation
+from sim.scenario import Crash, DiskFault, Isolation, Pause, Scenario, ServerLeave, Target
 
 __all__ = ["Stalls", "draw_stalls"]
 

@@ -1,7 +1,5 @@
 """A whole simulated cluster, and the operator who changes its centers list."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from random import Random
 
@@ -9,9 +7,9 @@ from center.core.election import majority
 from center.core.events import Dial, LinkDown, LinkUp
 from center.core.messages import Body, State
 from center.core.record import Record, Voters
-from center.sim.centers import CenterHost
-from center.sim.checker import Checker, Checkers, decoded_map
-from center.sim.invariants import (
+from sim.centers import CenterHost
+from sim.checker import Checker, Checkers, decoded_map
+from sim.invariants import (
     ClientMaps,
     CommittedCopies,
     DurableMessages,
@@ -30,12 +28,12 @@ from center.sim.invariants import (
     SlotOwners,
     routes_of,
 )
-from center.sim.key_invariants import KeyOwners
-from center.sim.keyed_servers import KeyedServer
-from center.sim.scenario import LIST_LEARNT_S, RESTART_MIN_S, ListChange, ServerLeave
-from center.sim.servers_and_clients import AccessNetwork, ClientHost, ServerHost
-from center.sim.stalls import Stalls
-from center.sim.world import Network, World, client_address_of, list_text, new_planner, voters_of
+from sim.key_invariants import KeyOwners
+from sim.keyed_servers import KeyedServer
+from sim.scenario import LIST_LEARNT_S, RESTART_MIN_S, ListChange, ServerLeave
+from sim.servers_and_clients import AccessNetwork, ClientHost, ServerHost
+from sim.stalls import Stalls
+from sim.world import Network, World, client_address_of, list_text, new_planner, voters_of
 
 __all__ = ["Cluster", "is_allowed_change"]
 

@@ -1,10 +1,8 @@
 """Planted bugs: production code with one check or one write removed. The simulator finds each.
 
-`python -m center.sim --mutants` looks for the first seed that finds each of them. A mutation
+`python tools/sim --mutants` looks for the first seed that finds each of them. A mutation
 replaces one attribute of a class or module, only while it is applied and only in that process.
 """
-
-from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -32,15 +30,15 @@ from center.core.publication import Publication
 from center.core.record import MapRecord, Record
 from center.core.role import Role
 from center.core.served_map import NewerMaps
-from center.sim import cluster
-from center.sim.cluster import Operator
-from center.sim.keyed_servers import KeyedServer
-from center.sim.play import play_keyed_seed, play_seed
 from center.store import Journal
 from libevrpc.cluster import ownership, part_patch
 from libevrpc.cluster.mapcache import MapAnswer, MapCache
 from libevrpc.cluster.ownership import Owner
 from libevrpc.gen.center_pb2 import GoodbyeRequest
+from sim import cluster
+from sim.cluster import Operator
+from sim.keyed_servers import KeyedServer
+from sim.play import play_keyed_seed, play_seed
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,8 +4,6 @@ The production `SlotMeter`, `UsageMeter` and `SlotPlanner` run against modelled 
 always reach the owner. A hand-over ends with the next round, and costs each slot a call's time.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Iterable
@@ -17,13 +15,13 @@ from center.core.assignment import Assigned
 from center.core.events import PlanRequest
 from center.core.map_state import MapState
 from center.core.planning import SlotPlanner
-from center.traffic.clients import SERVICE
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.balancing.tags import FIXED_WEIGHT
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.cluster.ownership import Claim, grants_in
 from libevrpc.cluster.slot_loads import PERIOD_S, SlotLoads, SlotMeter
 from libevrpc.cluster.usage import Usage, UsageMeter
+from traffic.clients import SERVICE
 
 WORKERS = 8
 PATIENCE = 10.0

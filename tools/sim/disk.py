@@ -3,8 +3,6 @@
 I15: a process finds the last record that was acknowledged, or one whose write has begun since.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from contextlib import suppress
@@ -15,11 +13,11 @@ from random import Random
 from center import record_format
 from center.core.events import Persist, Persisted, PersistFailed
 from center.core.record import Record
-from center.sim.checker import Violation
-from center.sim.scenario import DiskSpeed
-from center.sim.world import Scheduler, brief
 from center.store import Journal, Loaded
 from libevrpc.errors import ProtocolError
+from sim.checker import Violation
+from sim.scenario import DiskSpeed
+from sim.world import Scheduler, brief
 
 __all__ = ["Disk", "SimulatedFiles"]
 

@@ -1,7 +1,5 @@
 """The surroundings of simulated processes: time, the network between centers, the trace."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterable
 from dataclasses import fields, is_dataclass, replace
@@ -17,8 +15,8 @@ from center.core.messages import Body
 from center.core.planning import SlotPlanner
 from center.core.record import Voters
 from center.core.weights import WeightPolicy
-from center.sim.checker import Checkers, MapHistory, Plan, PlanInput, Violation
-from center.sim.scenario import GOOD_LINKS, LinkQuality, Scenario
+from sim.checker import Checkers, MapHistory, Plan, PlanInput, Violation
+from sim.scenario import GOOD_LINKS, LinkQuality, Scenario
 
 __all__ = [
     "SECOND_SERVICE",

@@ -4,8 +4,6 @@
 a valid one, so a failing one can be made smaller.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 

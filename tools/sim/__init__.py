@@ -1,4 +1,4 @@
-"""Simulates whole clusters in one thread and virtual time: `python -m center.sim`.
+"""Simulates whole clusters in one thread and virtual time: `python tools/sim`.
 
 The classes that run in production (`Node`, `CenterService`, `MapCache`, `Reporter`, `SlotPlanner`)
 meet a network that loses, repeats, delays and cuts, slow and failing disks, and processes that

@@ -1,20 +1,18 @@
 """A simulated server whose service has a declared key, driven by the production `Owner`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from center.sim.centers import CenterHost
-from center.sim.key_invariants import KeyOwners, Tenant
-from center.sim.scenario import PULL_POLICY, ServerSpell, Spell
-from center.sim.servers_and_clients import AccessNetwork, ServerHost
-from center.sim.world import SERVICE, World
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.cluster.ownership import Change, Claim, Owner
 from libevrpc.gen.center_pb2 import PullRequest, ReportRequest
+from sim.centers import CenterHost
+from sim.key_invariants import KeyOwners, Tenant
+from sim.scenario import PULL_POLICY, ServerSpell, Spell
+from sim.servers_and_clients import AccessNetwork, ServerHost
+from sim.world import SERVICE, World
 
 __all__ = ["KeyedServer"]
 

@@ -1,7 +1,5 @@
 """The situations that are simulated, and the calls that arrive in them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from enum import StrEnum

@@ -5,8 +5,6 @@ responses as objects, and the threads: the handlers, the node and the waiting cl
 one thread, so no queue between them is ever full.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
@@ -60,10 +58,10 @@ from center.serving.long_polls import WaitingClients
 from center.serving.parts import Parts
 from center.serving.served_snapshot import ServedSnapshot
 from center.serving.service import CenterService
-from center.sim.checker import PlannedMap, Violation, decoded_map
-from center.sim.disk import Disk
-from center.sim.scenario import Moment, StepCrash
-from center.sim.world import Network, World, brief, client_addresses_of, list_text
+from sim.checker import PlannedMap, Violation, decoded_map
+from sim.disk import Disk
+from sim.scenario import Moment, StepCrash
+from sim.world import Network, World, brief, client_addresses_of, list_text
 
 __all__ = ["CenterHost", "Reply"]
 

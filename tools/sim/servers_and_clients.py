@@ -4,8 +4,6 @@ A server is driven by the production `Reporter`, a client by the production `Map
 the requests of `evrpc.Center` and read its responses as in production.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
@@ -14,9 +12,6 @@ from random import Random
 from typing import Any, assert_never
 
 from center.core.events import Dial, DialOutcome, DialResult
-from center.sim.centers import CenterHost, Reply
-from center.sim.scenario import PULL_POLICY
-from center.sim.world import SECOND_SERVICE, SERVICE, Scheduler, World, client_addresses_of
 from libevrpc.cluster.mapcache import (
     CacheAction,
     DialServers,
@@ -41,6 +36,9 @@ from libevrpc.cluster.reporting import (
     report_answer,
 )
 from libevrpc.gen import center_pb2
+from sim.centers import CenterHost, Reply
+from sim.scenario import PULL_POLICY
+from sim.world import SECOND_SERVICE, SERVICE, Scheduler, World, client_addresses_of
 
 __all__ = ["AccessNetwork", "ClientHost", "ServerHost"]
 

@@ -1,7 +1,5 @@
 """What checkers have in common: the events that they watch, and the maps made so far."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Set
 from copy import deepcopy
 from dataclasses import dataclass

@@ -7,15 +7,13 @@ The order of the random draws decides what a seed means: recorded seeds change t
 draw is added or moved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
 from random import Random
 
 from center.core.election import majority
-from center.sim.scenario import (
+from sim.scenario import (
     GOOD_LINKS,
     LIST_LEARNT_S,
     AccessCut,
@@ -44,7 +42,7 @@ from center.sim.scenario import (
     Target,
     WrongList,
 )
-from center.sim.stalls import draw_stalls
+from sim.stalls import draw_stalls
 
 __all__ = ["draw_keyed_scenario", "draw_scenario"]
 

@@ -1,9 +1,6 @@
-"""`python -m center.sim`: play scenarios from seeds; exit status 1 if an invariant was broken."""
-
-from __future__ import annotations
+"""`python tools/sim`: play scenarios from seeds; exit status 1 if an invariant was broken."""
 
 import argparse
-import importlib
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -13,11 +10,14 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from center.sim.generator import draw_keyed_scenario, draw_scenario
-from center.sim.play import Outcome, play, play_keyed_seed, play_seed
-from center.sim.scenario import AccessCut, ClientCrash, Fault, Scenario, ServerCrash, ServerLeave
-from center.sim.world import Trace
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
+
 from libevrpc.clock import monotonic_s
+from sim import mutations
+from sim.generator import draw_keyed_scenario, draw_scenario
+from sim.play import Outcome, play, play_keyed_seed, play_seed
+from sim.scenario import AccessCut, ClientCrash, Fault, Scenario, ServerCrash, ServerLeave
+from sim.world import Trace
 
 __all__ = ["main", "outcomes", "shrink", "source", "verdict"]
 
@@ -25,13 +25,11 @@ CHUNK = 20
 """Seeds that a process plays before it reports their outcomes."""
 SHOWN_MAX = 20
 """Most failing seeds that are printed."""
-ROOT = Path(__file__).resolve().parents[2]
-MUTATIONS = "unit_test/center/sim/mutations.py"
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Do what the arguments ask for; return 1 if an invariant was broken."""
-    parser = argparse.ArgumentParser(prog="python -m center.sim", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python tools/sim", description=__doc__)
     parser.add_argument("--seeds", type=int, default=200, metavar="N", help="how many (200)")
     parser.add_argument("--first", type=int, default=0, metavar="SEED", help="the first one (0)")
     parser.add_argument("--jobs", type=int, default=2, metavar="N", help="processes (2)")
@@ -46,14 +44,11 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument(
         "--mutants",
         action="store_true",
-        help="plant known bugs in the code, one at a time: a seed must find each;"
-        " needs a source checkout",
+        help="plant known bugs in the code, one at a time: a seed must find each",
     )
     given = parser.parse_args(arguments)
     seeds = range(given.first, given.first + given.seeds)
     if given.mutants:
-        if not (ROOT / MUTATIONS).exists():
-            parser.error(f"--mutants needs a source checkout of libevrpc: {MUTATIONS} is missing")
         return find_mutations(seeds, given.jobs)
     if given.seed is None:
         return play_many(seeds, given.jobs, keyed=given.keys)
@@ -101,7 +96,7 @@ def play_many(seeds: range, jobs: int, *, keyed: bool) -> int:
     )
     if failed:
         chosen = f"{'--keys ' * keyed}--seed {failed[0].seed}"
-        print(f"to make it smaller: python -m center.sim {chosen} --shrink")
+        print(f"to make it smaller: python tools/sim {chosen} --shrink")
     return 1 if failed else 0
 
 
@@ -128,9 +123,6 @@ def verdict(outcome: Outcome) -> str:
 
 def find_mutations(seeds: range, jobs: int) -> int:
     """Print the first of `seeds` that finds each planted bug; return 1 if one is not found."""
-    if str(ROOT) not in sys.path:  # the tests are not installed
-        sys.path.insert(0, str(ROOT))
-    mutations = importlib.import_module("unit_test.center.sim.mutations")
     count = missed = 0
     print(f"{'mutation':36} {'seed':>5} {'by':>4}  planted bug", flush=True)
     for mutation, outcome in mutations.first_outcomes(seeds, jobs):

@@ -1,7 +1,5 @@
 """Simulate uneven keys; exit with 1 if fixed slots fail fewer calls, or slots keep moving."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math
@@ -10,14 +8,17 @@ from bisect import bisect
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from itertools import accumulate, repeat
+from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from center.traffic.keyed import WORKERS, KeyedCall, KeyedCluster, KeyedRun
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
+
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
+from traffic.keyed import WORKERS, KeyedCall, KeyedCluster, KeyedRun
 
 SERVERS_MIN, SERVERS_MAX = 4, 100
 CALL_S_MIN, RATE_MAX = 0.1, 300.0
@@ -125,7 +126,7 @@ def _row(skew: Skew, defaults: KeyedRun, fixed: KeyedRun, steady_s: float) -> di
 
 def main(words: Sequence[str] | None = None) -> int:
     """Print one JSON object for each seed; return the exit status."""
-    parser = argparse.ArgumentParser("python -m center.traffic.skew", description=__doc__)
+    parser = argparse.ArgumentParser("python tools/traffic/skew.py", description=__doc__)
     add = parser.add_argument
     add("--seeds", type=int, default=10, help="default: 10")
     add("--first-seed", type=int, default=0, help="default: 0")

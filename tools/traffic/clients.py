@@ -1,7 +1,5 @@
 """Simulated clients: that of libevrpc, that of the baseline, and one that follows xDS."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Mapping
 from functools import partial
@@ -9,9 +7,6 @@ from itertools import accumulate
 from random import Random
 from typing import Any, Protocol, cast
 
-from center.traffic.loop import VirtualLoop
-from center.traffic.scenarios import Call
-from center.traffic.servers import Attempt, Outcome, Server
 from center.xds.resources import shares_of
 from libevrpc.balancing.balancers import RoundRobinBalancer, balancer_named
 from libevrpc.balancing.endpoints import EndpointSet
@@ -21,6 +16,9 @@ from libevrpc.client.router import Router
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.client_settings import ClientSettings
 from libevrpc.net.addresses import Endpoint
+from traffic.loop import VirtualLoop
+from traffic.scenarios import Call
+from traffic.servers import Attempt, Outcome, Server
 
 SERVICE, METHOD = "Shop", "Shop/count"
 _DEFAULTS = ClientSettings()

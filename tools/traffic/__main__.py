@@ -1,7 +1,5 @@
 """Simulate traffic; exit with 1 if the defaults do worse than fixed weights at a usual load."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json
@@ -9,10 +7,13 @@ import sys
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from itertools import product
+from pathlib import Path
 from typing import Any
 
-from center.traffic.results import CLIENTS, SERVERS, Comparison, Tally, compare, ideal_of
-from center.traffic.scenarios import SCENARIOS, USUAL_SCENARIOS, Routing
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
+
+from traffic.results import CLIENTS, SERVERS, Comparison, Tally, compare, ideal_of
+from traffic.scenarios import SCENARIOS, USUAL_SCENARIOS, Routing
 
 POLICIES = "defaults", "baseline", "ideal"
 COLLECT_AFTER = 200_000
@@ -38,7 +39,7 @@ def _count(text: str) -> int:
 
 def _arguments(words: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        "python -m center.traffic",
+        "python tools/traffic",
         description=__doc__,
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,

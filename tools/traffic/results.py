@@ -1,15 +1,13 @@
 """Pool the outcomes of runs, and compare the defaults with the baseline."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from center.traffic.cluster import Cluster
-from center.traffic.scenarios import Call, Routing, Scenario, Setup, calls_of
-from center.traffic.servers import Outcome, machines_of, shared_queue
+from traffic.cluster import Cluster
+from traffic.scenarios import Call, Routing, Scenario, Setup, calls_of
+from traffic.servers import Outcome, machines_of, shared_queue
 
 SERVERS, CLIENTS = (2, 4, 100), (1, 50)
 TOLERANCE = 1.1

@@ -1,18 +1,16 @@
 """The invariants K1 to K5 of a service with a declared key."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
 
 from center.core.record import MapRecord
-from center.sim.checker import Checker, Violation, decoded_map
-from center.sim.scenario import Restore
-from center.sim.world import SERVICE, World
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.cluster.ownership import Change, Owner, grants_in
+from sim.checker import Checker, Violation, decoded_map
+from sim.scenario import Restore
+from sim.world import SERVICE, World
 
 __all__ = ["KeyOwners", "Tenant"]
 

@@ -1,7 +1,5 @@
 """Modelled servers: workers that take calls from libevrpc's queue, or from a plain one."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -9,13 +7,13 @@ from dataclasses import dataclass
 from random import Random
 from typing import Protocol
 
-from center.traffic.loop import VirtualLoop
-from center.traffic.scenarios import NO_TROUBLE, Call, Scenario, Trouble
 from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.tags import share_tag
 from libevrpc.cluster.usage import Usage, UsageMeter
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.server.calls.overload import CallQueue, MethodQueue, Ticket
+from traffic.loop import VirtualLoop
+from traffic.scenarios import NO_TROUBLE, Call, Scenario, Trouble
 
 QUICK_S = 0.001
 """How long a call takes that fails at once."""

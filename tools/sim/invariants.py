@@ -3,8 +3,6 @@
 A checker judges only by what it has seen itself, never by the state of the code that it checks.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections import defaultdict
@@ -32,7 +30,8 @@ from center.core.messages import (
 )
 from center.core.record import NO_STAMP, MapRecord, Record, Stamp, Voters
 from center.core.tables import RELIEF_SHARE
-from center.sim.checker import (
+from libevrpc.cluster.clustermap import ClusterMap, ServiceTable
+from sim.checker import (
     Checker,
     MapHistory,
     Plan,
@@ -41,7 +40,6 @@ from center.sim.checker import (
     Violation,
     decoded_map,
 )
-from libevrpc.cluster.clustermap import ClusterMap, ServiceTable
 
 __all__ = [
     "ClientMaps",

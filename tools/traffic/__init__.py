@@ -1,4 +1,4 @@
-"""A seeded simulator of calls, in virtual time: `python -m center.traffic`.
+"""A seeded simulator of calls, in virtual time: `python tools/traffic`.
 
 The weights of the leader and the choices of the clients form one loop, so they are tested together.
 The production `UsageMeter`, `SlotPlanner`, `Router`, balancers and ejection run against modelled

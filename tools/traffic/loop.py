@@ -1,7 +1,5 @@
 """The virtual time in which simulated clients, servers and centers run."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from itertools import count

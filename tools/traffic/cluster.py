@@ -1,7 +1,5 @@
 """One run: servers report, the leader plans, and clients receive its maps and make their calls."""
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import Callable, Sequence
@@ -13,16 +11,20 @@ from center.core.events import PlanRequest
 from center.core.map_state import MapState
 from center.core.planning import SlotPlanner
 from center.serving.long_polls import SPREAD_S
-from center.traffic.clients import (
+from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.balancing.tags import FIXED_WEIGHT
+from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
+from libevrpc.cluster.usage import Usage
+from traffic.clients import (
     SERVICE,
     Client,
     DefaultClient,
     RoundRobinClient,
     XdsClient,
 )
-from center.traffic.loop import VirtualLoop
-from center.traffic.scenarios import Call, Routing, Setup
-from center.traffic.servers import (
+from traffic.loop import VirtualLoop
+from traffic.scenarios import Call, Routing, Setup
+from traffic.servers import (
     RESTART_S,
     ZONES,
     Attempt,
@@ -33,10 +35,6 @@ from center.traffic.servers import (
     Server,
     machines_of,
 )
-from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.balancing.tags import FIXED_WEIGHT
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
-from libevrpc.cluster.usage import Usage
 
 CENTERS = 3
 """The reports of one server in so many go straight to the leader."""
