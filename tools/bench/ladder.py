@@ -20,7 +20,7 @@ message; those of open streams are for the whole life of one, with two echoes.
 
 The servers keep freed memory as under `run`. LIBEVRPC_SERVER_KEEP_FREED_BYTES=0 and
 LIBEVRPC_CLIENT_KEEP_FREED_BYTES=0 leave malloc untuned.
-Other settings come from the environment too, such as LIBEVRPC_EDITION=0.4.
+Other settings come from the environment too, such as LIBEVRPC_SERVER_THREADS=1.
 To measure another checkout, build its C extension, and put its absolute path on PYTHONPATH.
 
 Processor time is user and system time of all threads. The rungs take turns, and a ratio is the

@@ -23,9 +23,9 @@ from libevrpc import RpcClient, RpcServer
 
 PLACES = 32
 """The workers of a server, or the size of the pool that its async handlers wait for."""
-SERVERS = {"0.4": "edition 0.4", "0.3": "no edition", "auto": "`auto`", "grpcio": "grpcio"}
-"""`auto` is a server without an edition that has this `concurrency_max`."""
-COLOURS = {"0.4": "#2563eb", "0.3": "#ea580c", "grpcio": "#111827"}
+SERVERS = {"ours": "libevrpc", "auto": "`auto`", "grpcio": "grpcio"}
+"""`auto` is a server of libevrpc that has this `concurrency_max`."""
+COLOURS = {"ours": "#2563eb", "grpcio": "#111827"}
 COUNTED_S = 10.0
 SLOWNESS = 3.0
 _PROCESSES = multiprocessing.get_context("spawn")
@@ -115,9 +115,7 @@ def _serve(server_name: str, handler: str, pipe: Connection) -> None:
     if server_name == "grpcio":
         asyncio.run(_serve_grpcio(handler, pipe))
         return
-    settings: Any = (
-        {"concurrency_max": "auto"} if server_name == "auto" else {"edition": server_name}
-    )
+    settings: Any = {"concurrency_max": "auto"} if server_name == "auto" else {}
     server = RpcServer("127.0.0.1:0", workers=PLACES, **settings)
     server.add_object(Shop())
     server.start()
@@ -223,7 +221,9 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--plot", type=Path, help="write the plot of `waits` to this SVG file")
     given = parser.parse_args()
-    print(f"| Handler | Load | {' | '.join(SERVERS.values())} |\n| --- |{' ---: |' * 5}")
+    print(
+        f"| Handler | Load | {' | '.join(SERVERS.values())} |\n| --- |{' ---: |' * (1 + len(SERVERS))}"
+    )
     for name in given.only:
         workload = WORKLOADS[name]
         cells = [Cell(workload, load, each) for load in workload.loads for each in SERVERS]

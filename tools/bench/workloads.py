@@ -3,7 +3,7 @@
     make workloads                                  # all rows, about three minutes
     make workloads ARGS="bytes bytes-tls --rounds 21"
 
-libevrpc has edition 0.4 and its default settings. Each server and each client is a process, and all
+libevrpc has its default settings. Each server and each client is a process, and all
 share one core. The figures are medians of the rounds, in which the two frameworks take turns. The
 ratio is the median of the rounds' ratios, for server and client together. Below 1, libevrpc wins.
 """

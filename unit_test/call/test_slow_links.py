@@ -290,23 +290,23 @@ def test_a_steady_http_body_needs_a_token(world, site, token_file, token, answer
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("bytes_per_s", "settings"), [(KIB, {}), (8 * KIB, {"half_request_timeout_s": 30})]
-)
-def test_a_trickle_is_cut_off_and_so_is_any_upload_at_a_set_limit(
-    world, site, bytes_per_s, settings
-):
-    client = slow_client(world, site, bytes_per_s, **settings)
+def test_a_trickle_is_cut_off(world, site):
+    client = slow_client(world, site, KIB)
     client.call("Files.read", 0)
     with world.takes(38, within_s=8), pytest.raises(RpcError):
         client.call("Files.write", bytes(MIB))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", ["half_request_timeout_s", "handshake_timeout_s"])
+def test_a_given_time_limit_lets_a_steady_upload_finish(world, site, setting):
+    client = slow_client(world, site, 8 * KIB, **{setting: 30})
+    assert client.call("Files.write", bytes(MIB)) == MIB
+
+
 @pytest.mark.parametrize("wire", ["prpc"])
-@pytest.mark.parametrize("cause", ["no token", "a set limit"])
-def test_the_first_message_has_a_total_time(world, site, token_file, cause):
-    settings = {"token_file": token_file} if cause == "no token" else {"handshake_timeout_s": 30}
-    site.serve(Files(), **settings)
+def test_a_first_message_without_the_token_has_a_total_time(world, site, token_file):
+    site.serve(Files(), token_file=token_file)
     slow_down(world, site, 4 * KIB)
     with contextlib.closing(Raw(site.served.address)) as raw, world.takes(30):
         raw.sock.settimeout(100)
@@ -316,7 +316,7 @@ def test_the_first_message_has_a_total_time(world, site, token_file, cause):
 
 @pytest.mark.parametrize("wire", ["prpc"])
 def test_an_upload_ahead_of_the_heartbeats_shows_that_the_server_lives(world, site, monkeypatch):
-    monkeypatch.setattr(PrpcServer, "keep_alive", lambda self: None)  # as in earlier versions
+    monkeypatch.setattr(PrpcServer, "keep_alive", lambda self: None)
     client = slow_client(world, site, 4 * KIB)
     client.call("Files.read", 0)
     assert client.call("Files.write", bytes(MIB)) == MIB

@@ -508,6 +508,44 @@ def test_a_forked_child_ends_with_its_handler_and_runs_no_other_call(start, take
         os.waitpid(children[0], 0)
 
 
+@pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
+def test_one_worker_starts_the_calls_of_a_connection_in_their_order(rpc_serve, wire):
+    class Store:
+        def __init__(self):
+            self.numbers = []
+
+        def write(self, number):
+            if not number:  # The other calls pile up meanwhile.
+                wait_until(lambda: served.server.statistics().in_flight == 21)
+            self.numbers.append(number)
+
+        def read(self, _):
+            return self.numbers
+
+    served = rpc_serve(Store(), workers=1)
+    codec = {"codec": "json"} if wire == "tinyrpc" else {}
+    with RpcClient(served.address, wire=wire, timeout_s=WAIT_S, **codec) as client:
+        assert not client.call("Store.read", 0)
+        for number in range(20):
+            client.oneway("Store.write", number)
+        assert client.call("Store.read", 0) == list(range(20))
+
+
+def test_a_takeover_keeps_the_order_of_fast_and_slow_calls(start, monkeypatch):
+    monkeypatch.setattr(
+        MethodEntry, "measured", lambda entry, _: setattr(entry, "fast", entry.method != "work")
+    )
+    service = start(workers=1)
+    service.action = lambda: service.client.call("Service.note")  # This needs the takeover.
+    while service.action:
+        service.client.call("Service.repeat", "")
+        service.client.call("Service.divide", 1)
+        service.order.clear()
+        service.raw.send(frames(("act", b"[]"), ("repeat", b'[""]'), ("work", b"[]")))
+        assert not any(service.raw.reply().error_code for _ in range(3))
+    assert service.order == ["note", "libevrpc-work-0", "work"]
+
+
 def test_a_slow_log_of_a_failed_handler_does_not_hold_the_loop(start, monkeypatch):
     service, logs, release = start(), threading.Event(), threading.Event()
     filters = [lambda _: logs.set() or not release.wait(WAIT_S)]
