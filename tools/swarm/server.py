@@ -60,11 +60,11 @@ class Control:
     async def work(self) -> dict[str, int]:
         """Return the server's counts of work, without this call."""
         statistics = self._server.statistics()
-        counts = {"in_flight": statistics.in_flight - 1, "waiting": statistics.waiting}
-        # The swarm also runs on earlier releases, which lack this count.
-        if (unfinished := getattr(statistics, "unfinished", None)) is not None:
-            counts["unfinished"] = unfinished - 1
-        return counts
+        return {
+            "in_flight": statistics.in_flight - 1,
+            "waiting": statistics.waiting,
+            "unfinished": statistics.unfinished - 1,
+        }
 
     async def holdings(self) -> dict[str, int]:
         return process_holdings() | {"tasks": len(asyncio.all_tasks())}
