@@ -9,7 +9,7 @@ COPY setup.cfg setup.py pyproject.toml README.md LICENSE /src/
 COPY libevrpc /src/libevrpc
 COPY center /src/center
 # Add the extras that your servers need, such as zk for ZooKeeper.
-RUN pip wheel --wheel-dir /wheels '/src[crc,http,metrics]'
+RUN pip wheel --wheel-dir /wheels '/src[crc,metrics]'
 
 FROM python:3.15-slim
 

@@ -8,8 +8,8 @@ from importlib import import_module
 from libevrpc import __version__, gil, native
 
 _WITH_EXTENSIONS = (
-    "google.protobuf.descriptor_pb2", "msgpack", "msgspec", "psutil", "zmq",
-    "cramjam", "google_crc32c", "httptools", "uvloop",
+    "google.protobuf.descriptor_pb2", "httptools", "msgpack", "msgspec", "psutil", "zmq",
+    "cramjam", "google_crc32c", "uvloop",
 )  # fmt: skip
 """The required libraries that have C code, and the optional ones that a server uses by itself."""
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from importlib.util import find_spec
 from typing import Any, Final
 
 from libevrpc.errors import ProtocolError
@@ -141,11 +140,7 @@ def detect(adapters: Sequence[ProtocolAdapter], data: bytes, first: bool) -> Pro
     if lacks_prpc and start == b"PRPC":
         text += "; libevrpc's own clients and commands need prpc in the setting wires"
     if "http" not in names and start in _HTTP_STARTS:
-        missing = find_spec("httptools") is None
-        needed = (
-            "httptools: pip install 'libevrpc[http]'" if missing else "http in the setting wires"
-        )
-        text += f"; HTTP needs {needed}"
+        text += "; HTTP needs http in the setting wires"
     if "grpc" not in names and start == b"PRI ":
         text += "; gRPC and HTTP/2 need grpc in the setting wires"
     raise ProtocolError(text)

@@ -9,13 +9,12 @@ import logging
 import socket
 import weakref
 from collections.abc import Callable, Sequence
-from functools import partial
 
-from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener, bind_endpoints
 from libevrpc.net.transport import Transport
+from libevrpc.protocols.http.http1 import HttpConnection
 from libevrpc.protocols.http.messages import HttpFault, HttpHead, HttpLimits, HttpReply
 from libevrpc.server.ports import bound_addresses
 from libevrpc.system import system
@@ -52,19 +51,13 @@ class ProbePort:
         why_not_live: the same for the liveness probe.
 
     Raises:
-        ConfigError: the address cannot be listened on, or httptools is missing.
+        ConfigError: the address cannot be listened on.
     """
 
     def __init__(self, address: str, descriptors: Sequence[int] = ()) -> None:
-        try:
-            from libevrpc.protocols.http.http1 import HttpConnection
-        except ImportError as exc:
-            needed = "pip install 'libevrpc[http]'"
-            raise ConfigError(f"probe_listen = {address}: {exc.name} is missing: {needed}") from exc
         self.address = address
         self.why_not_ready: Callable[[], str] = lambda: "starting"
         self.why_not_live: Callable[[], str] = str
-        self.new_parser = partial(HttpConnection, _LIMITS)
         self.transports: dict[Transport, None] = {}
         endpoint = parse_endpoint(address, listening=True)
         sockets = [(socket.socket(fileno=each), endpoint) for each in descriptors]
@@ -130,7 +123,7 @@ class _Probe:
     def __init__(self, port: ProbePort, transport: Transport) -> None:
         self._port = port
         self._transport = transport
-        self._parser = port.new_parser()
+        self._parser = HttpConnection(_LIMITS)
         loop = transport.loop
         self._timer = loop.call_at(loop.now_s + _CONNECTION_S, self.on_eof)
 

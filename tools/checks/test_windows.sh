@@ -51,7 +51,7 @@ git ls-files -z --cached --others --exclude-standard | xargs -0 cp --parents --t
 cd "$copy"
 LIBEVRPC_BUILD_PURE=1 "$root/.venv/bin/uv" pip install --quiet --python "$root/.venv/bin/python" \
   --python-platform x86_64-pc-windows-msvc --python-version "$version" --target "$site" \
-  '.[cli,crc,gen,grpcio,http,metrics,snappy,sql,zk]' attrs coverage h2 hypothesis numpy pip pydantic pytest \
+  '.[cli,crc,gen,grpcio,metrics,snappy,sql,zk]' attrs coverage h2 hypothesis numpy pip pydantic pytest \
   pytest-timeout setuptools trustme
 windows "$python" -m pip install --quiet --no-index --no-build-isolation --no-deps --force-reinstall .
 if [ $# != 0 ]; then windows "$python" "$@"; exit; fi

@@ -1,11 +1,16 @@
-"""Show the demo: as a live table in a terminal with `rich`, else as plain lines."""
+"""Show the demo: as a live table in a terminal, else as plain lines."""
 
 import sys
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Any, Protocol
+from typing import Protocol
+
+from rich import box
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
 
 __all__ = ["PlainScreen", "Row", "Screen", "View", "open_screen"]
 
@@ -52,13 +57,10 @@ class Screen(Protocol):
 
 
 def open_screen(view: Callable[[], View], plain: bool) -> Screen:
-    """Return a table for a terminal with `rich`, else plain lines."""
+    """Return a table for a terminal, else plain lines."""
     if plain or not sys.stdout.isatty():
         return PlainScreen(view)
-    try:
-        return RichScreen(view)
-    except ImportError:
-        return PlainScreen(view)
+    return RichScreen(view)
 
 
 class PlainScreen:
@@ -89,8 +91,6 @@ class RichScreen:
     """Prints events above a table that is updated continuously."""
 
     def __init__(self, view: Callable[[], View]) -> None:
-        from rich.live import Live
-
         self._view = view
         self._live = Live(
             get_renderable=self._paint, refresh_per_second=REFRESH_PER_S, transient=False
@@ -110,17 +110,11 @@ class RichScreen:
 
     def print_event(self, text: str, style: str = "") -> None:
         """Print the event above the table."""
-        from rich.text import Text
-
         line = Text(f"{self._view().span_s:6.1f} s  ", style="dim")
         line.append(text, style=style or "none")
         self._live.console.print(line)
 
-    def _paint(self) -> Any:
-        from rich import box
-        from rich.table import Table
-        from rich.text import Text
-
+    def _paint(self) -> Table:
         view = self._view()
         colour = "bold red" if view.failed else "bold green"
         caption = Text(

@@ -38,7 +38,7 @@ class Readers:
 
         def keep_context(context: AdapterContext) -> ProtocolAdapter:
             found.append(context)
-            raise ImportError  # so the server leaves this protocol out
+            return ADAPTERS["mprpc"].make(context)  # any will do, since this server never starts
 
         ADAPTERS["fuzz"] = AdapterEntry(keep_context)
         try:

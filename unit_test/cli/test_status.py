@@ -118,8 +118,6 @@ def test_without_json_the_output_is_tables(
     painted = run("status", address).out
     assert "SUSPECT" in painted
     assert painted != plain
-    monkeypatch.setitem(sys.modules, "rich", None)
-    assert run("status", address).out == plain
 
 
 def test_figures_that_a_server_reports_are_shown_and_others_are_dashes(

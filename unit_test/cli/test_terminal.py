@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import select
 import signal
 import socket
@@ -14,6 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from libevrpc import RpcError, StatusCode
+from libevrpc.cli.output import print_table
 from libevrpc.cli.progress import progress
 from libevrpc.gen.center_pb2 import StatusResponse
 from unit_test.cli.test_program import END_S, START_S, start
@@ -24,9 +26,8 @@ pytestmark = pytest.mark.live
 
 @pytest.fixture
 def terminal(monkeypatch: Any) -> Iterator[tuple[int, TextIO]]:
-    """Give the screen's end and the program's end of a terminal, without rich."""
+    """Give the screen's end and the program's end of a terminal."""
     monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setitem(sys.modules, "rich", None)
     screen, own = os.openpty()
     with open(own, "w") as stream:
         yield screen, stream
@@ -51,6 +52,15 @@ def test_a_bar_is_drawn_and_erased(terminal: Any, capsys: Any) -> None:
     with progress("work", lambda: 0.5):
         pass
     assert capsys.readouterr() == ("", "")
+
+
+def test_a_narrow_terminal_loses_no_text_of_a_table(capsys: Any, monkeypatch: Any) -> None:
+    monkeypatch.setenv("COLUMNS", "30")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    cell = f"[red]:smile:{'host.' * 10}example:8899"
+    print_table("[b]title", ["[/head]"], [[cell]])
+    shown = re.sub(r"\x1b\[[\d;]*m|[\s─]", "", capsys.readouterr().out)
+    assert shown == f"[b]title[/head]{cell}"
 
 
 def test_a_watch_outlasts_an_outage(run: Any, terminal: Any, monkeypatch: Any) -> None:

@@ -108,6 +108,8 @@ UNUSED_BY_A_CLIENT = (
     *SERVER_SIDE,
     *(f"libevrpc.protocols.{each}" for each in ("grpc", "http", "http2", "mprpc", "tinyrpc")),
     "asyncio",
+    "google_crc32c",
+    "httptools",
     "libevrpc.client.connectivity",
     "libevrpc.config.inifile",
     "libevrpc.net.proxy",

@@ -13,7 +13,7 @@ from libevrpc import ConfigError, Deferred, RpcError, ServerController, StatusCo
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import write_secret
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
+from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.events import MessageLimits, Reply
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD, PrpcDecoder
 from libevrpc.server.connection import adapters
@@ -478,10 +478,6 @@ def test_calls_wait_while_too_many_replies_are_unread(
 def test_protocols_are_chosen_by_name(
     monkeypatch: pytest.MonkeyPatch, lines: list[AdapterContext]
 ) -> None:
-    def lacking(_: object) -> ProtocolAdapter:
-        raise ModuleNotFoundError("No module named 'frobnicate'", name="frobnicate")
-
-    monkeypatch.setitem(adapters.ADAPTERS, "LACK", adapters.AdapterEntry(lacking, needs="frob"))
     monkeypatch.setitem(
         adapters.ADAPTERS,
         "PICK",
@@ -501,8 +497,6 @@ def test_protocols_are_chosen_by_name(
     assert "PICK" in names("all", "PICK")
     with pytest.raises(ConfigError, match=r"wires = CALLS: no such wire; did you mean 'CALL'\?"):
         names("CALLS")
-    with pytest.raises(ConfigError, match=r"frobnicate is missing: pip install 'libevrpc\[frob\]'"):
-        names("LACK")
 
 
 def test_bytes_of_a_protocol_that_is_not_enabled_are_refused(

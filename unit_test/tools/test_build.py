@@ -1,7 +1,5 @@
 """The build and the Makefile."""
 
-import configparser
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -43,8 +41,4 @@ def test_make_announces_what_takes_long(target: str, tmp_path: Path) -> None:
 def test_the_demo_installs_no_tool_of_the_tests(tmp_path: Path) -> None:
     command = ["make", "--dry-run", "demo", f"VENV={tmp_path}"]
     steps = subprocess.check_output(command, cwd=ROOT, text=True)
-    assert [line.split()[-1] for line in steps.splitlines() if "pip install" in line] == [
-        "'.[demo]'"
-    ]
-    (setup := configparser.ConfigParser()).read(ROOT / "setup.cfg")
-    assert re.findall(r"^[\w-]+", setup["options.extras_require"]["demo"], re.M) == ["rich"]
+    assert [line.split()[-1] for line in steps.splitlines() if "pip install" in line] == ["'.'"]

@@ -1,6 +1,5 @@
 """The protocols that share a server's port: a table of them by name."""
 
-import logging
 import socket
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
@@ -19,10 +18,8 @@ from libevrpc.system import system
 if TYPE_CHECKING:
     from libevrpc.protocols.http.routes import HttpRoutes
 
-log = logging.getLogger(__name__)
-
 ALL = "all"
-"""In the setting `wires`: every protocol that is installed, except those with `opt_in`."""
+"""In the setting `wires`: every protocol except those with `opt_in`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,13 +27,11 @@ class AdapterEntry:
     """One protocol of the table.
 
     Attributes:
-        make: makes the adapter of one server; raises ImportError where a library is missing.
-        needs: the extra of this package that brings that library; empty: none.
+        make: makes the adapter of one server.
         opt_in: it must be named in `wires`, because its bytes could be another protocol's.
     """
 
     make: Callable[[AdapterContext], ProtocolAdapter]
-    needs: str = ""
     opt_in: bool = False
 
 
@@ -78,7 +73,7 @@ def _tinyrpc(name: Literal["tinyrpc", "geerpc"], context: AdapterContext) -> Pro
 
 ADAPTERS: dict[str, AdapterEntry] = {
     "grpc": AdapterEntry(_grpc),  # its preface looks like a request of HTTP/1
-    "http": AdapterEntry(_http, needs="http"),
+    "http": AdapterEntry(_http),
     "geerpc": AdapterEntry(partial(_tinyrpc, "geerpc"), opt_in=True),  # it begins like TinyRPC
     "tinyrpc": AdapterEntry(partial(_tinyrpc, "tinyrpc")),
     "mprpc": AdapterEntry(partial(_mprpc, "mprpc")),
@@ -103,7 +98,7 @@ def open_adapters(names: Iterable[str], context: AdapterContext) -> tuple[Protoc
         context: of the server.
 
     Raises:
-        ConfigError: a name is no protocol's, or its library is not installed.
+        ConfigError: a name is no protocol's.
     """
     wanted = list(names)
     for name in wanted:
@@ -111,17 +106,7 @@ def open_adapters(names: Iterable[str], context: AdapterContext) -> tuple[Protoc
             raise ConfigError(f"wires = {name}: no such wire{nearest(name, [ALL, *ADAPTERS])}")
     found = [prpc_adapter(context)]
     named = named_wires(wanted)
-    for name, entry in ADAPTERS.items():
-        if name not in named:
-            continue
-        try:
-            found.append(entry.make(context))
-        except ImportError as exc:
-            if name in wanted:
-                needed = f"pip install 'libevrpc[{entry.needs}]'"
-                raise ConfigError(f"wires = {name}: {exc.name} is missing: {needed}") from exc
-            text = "protocol %s is left out: %s is not installed; the extra `%s` adds it"
-            log.info(text, name, exc.name, entry.needs)
+    found += [entry.make(context) for name, entry in ADAPTERS.items() if name in named]
     routes = next((each.routes for each in found if each.routes), None)
     # With both protocols, HTTP/2 serves the pages and calls of HTTP too.
     return tuple(_grpc(context, routes) if each.name == "grpc" else each for each in found)

@@ -284,7 +284,7 @@ def test_it_is_answered_over_http_alone(registry: Start) -> None:
 
 
 def test_missing_requirements_are_reported(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"libevrpc\[http\]"):
+    with pytest.raises(UsageError, match="wires = all or http"):
         HttpRegistry(RpcServer("127.0.0.1:0", wires=[]))
     with pytest.raises(ConfigError, match="expiry"):
         HttpRegistry(RpcServer("127.0.0.1:0"), expiry_s=-1.0)
