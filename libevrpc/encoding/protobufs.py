@@ -4,7 +4,6 @@ Only what is stable between releases of protobuf: descriptors and `message_facto
 """
 
 import re
-from codecs import BOM_UTF8
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
@@ -15,6 +14,7 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
 
+from libevrpc.encoding.body_text import utf8_body
 from libevrpc.errors import Errno, RpcError, with_article
 
 
@@ -138,9 +138,9 @@ def parse_text(
     json_format, text_format = _formats()
     try:
         if content_type in _JSON_TYPES:
-            message = _parse_json(cls, body, rules)
+            message = _parse_json(cls, utf8_body(body), rules)
         elif content_type == ContentType.PROTO_TEXT:
-            message = text_format.Parse(body, cls())
+            message = text_format.Parse(utf8_body(body), cls())
         else:
             raise _unsupported(content_type)
         if not message.IsInitialized():
@@ -189,7 +189,7 @@ def _json_reader() -> Callable[[bytes], Any]:
     def read(body: bytes) -> Any:
         check_json(body)
         try:
-            return decode(body.removeprefix(BOM_UTF8).decode())
+            return decode(body.decode())
         except ValueError as exc:
             raise ValueError(f"Failed to load JSON: {exc}.") from None
 

@@ -44,7 +44,7 @@ def load_json(data: bytes) -> Any:
     """
     check_json(data)
     try:
-        return json.loads(data)
+        return json.loads(data.decode())  # Given bytes, it would guess their encoding.
     except RecursionError:
         raise _too_deep() from None
 
@@ -80,7 +80,7 @@ def count_json(data: bytes, values_max: int) -> int:
     count = 1 + _marks(data)
     if count > values_max:
         count -= _hollow(data)
-    if count > values_max and json.detect_encoding(data).startswith("utf-8"):
+    if count > values_max and 0 not in data:  # The strings of UTF-16 could hide values.
         count = 1
         for piece in _outside_strings(data):
             bare = piece.translate(None, _BLANKS)

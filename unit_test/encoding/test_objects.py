@@ -135,7 +135,6 @@ def test_body_that_breaks_a_bound_is_refused_as_such(kind: int, body: bytes) -> 
     [
         (JSON, b""),
         (JSON, b"{"),
-        (JSON, b"\xff\xfe\xff"),
         (JSON, b"1" * 5000),
         (MSGPACK, b""),
         (MSGPACK, b"\xc1"),

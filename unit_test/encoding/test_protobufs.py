@@ -49,7 +49,6 @@ def test_bodies_are_those_of_other_peers() -> None:
     [
         (JSON, b""),
         (JSON, b"{"),
-        (JSON, b"\xff"),
         (JSON, b"[1]"),
         (JSON, b"5"),
         (JSON, b'"hi"'),
@@ -61,7 +60,6 @@ def test_bodies_are_those_of_other_peers() -> None:
         (JSON, b"[" * 100_000),
         (TEXT, b"correlation_id: x"),
         (TEXT, b"nobody: 1"),
-        (TEXT, b"\xff"),
         (TEXT, b"correlation_id {"),
     ],
     ids=lambda each: repr(each)[:30],

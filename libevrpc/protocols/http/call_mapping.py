@@ -1,6 +1,5 @@
 """How a call is expressed in HTTP: content type, deadline, metadata, and the status of errors."""
 
-import json
 import re
 from binascii import a2b_base64
 from collections.abc import Mapping
@@ -8,7 +7,7 @@ from typing import Any, Final
 
 from libevrpc.encoding.compress import CompressType
 from libevrpc.encoding.protobufs import ContentType
-from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.errors import Errno, StatusCode
 from libevrpc.protocols.http.memo import Memo
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 
@@ -72,35 +71,11 @@ def content_type_of(header: str | None) -> int | None:
     """Return the content type of a body; None: it is unknown, or not given.
 
     A body without a type is not taken for JSON: a page of another site can make a browser send
-    such a request, but none with `application/json`.
+    such a request, but none with `application/json`. A `charset` has no effect (RFC 8259, 11).
     """
     if header is None:
         return None
-    media_type, _, parameters = header.partition(";")
-    given = parameters.lower().replace(" ", "").replace('"', "").partition("charset=")[2]
-    charset = given.partition(";")[0]
-    content_type = _CONTENT_TYPES.get(media_type.strip().lower())
-    if charset in ("", "utf-8", "utf8", "us-ascii"):
-        return content_type
-    unicode = charset.startswith(("utf-16", "utf-32"))  # `utf8_json` finds out which
-    return content_type if unicode and content_type == ContentType.JSON else None
-
-
-def utf8_json(body: bytes) -> bytes:
-    """Return a JSON text as UTF-8 without a byte order mark; tools on Windows also send others.
-
-    Raises:
-        RpcError: 1003, the bytes are no text in their encoding.
-    """
-    # Nearly every body begins so, and no other encoding has these two bytes first.
-    encoding = "utf-8" if body[:2] == b'{"' else json.detect_encoding(body)
-    if encoding == "utf-8":
-        return body
-    try:
-        return body.decode(encoding).encode()
-    except UnicodeDecodeError as exc:
-        text = f"the body is no {encoding.upper()} text: {exc.reason}"
-        raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
+    return _CONTENT_TYPES.get(header.partition(";")[0].strip().lower())
 
 
 def json_type_of(headers: Mapping[str, str], names: str) -> int:

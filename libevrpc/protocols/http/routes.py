@@ -42,7 +42,6 @@ from libevrpc.protocols.http.call_mapping import (
     password_of,
     status_of_error,
     timeout_ms_of,
-    utf8_json,
 )
 from libevrpc.protocols.http.cors import Cors
 from libevrpc.protocols.http.event_stream import SUCCESS_EVENT, accepts_events, status_event
@@ -261,10 +260,7 @@ class HttpRoutes:
         payload = request.payload
         if call.compression:
             payload = decompress(call.compression, payload, self._context.limits.inflated_bytes_max)
-        content_type = call.head.content_type
-        if content_type == ContentType.JSON:
-            payload = utf8_json(payload)
-        return entry.decode(payload, content_type)
+        return entry.decode(payload, call.head.content_type)
 
     def encode(
         self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None

@@ -4,7 +4,7 @@ import pytest
 
 from libevrpc.encoding.compress import CompressType
 from libevrpc.encoding.objects import ContentType
-from libevrpc.errors import Errno, RpcError, StatusCode, status_of
+from libevrpc.errors import Errno, StatusCode, status_of
 from libevrpc.protocols.http.call_mapping import (
     bearer_of,
     compression_of,
@@ -15,7 +15,6 @@ from libevrpc.protocols.http.call_mapping import (
     metadata_of,
     status_of_error,
     timeout_ms_of,
-    utf8_json,
 )
 
 
@@ -27,10 +26,7 @@ from libevrpc.protocols.http.call_mapping import (
         ("application/x-protobuf", ContentType.PROTOBUF),
         ("application/proto; messageType=x", ContentType.PROTOBUF),
         ("application/msgpack", ContentType.MSGPACK),
-        ("application/json; charset=utf-16", ContentType.JSON),
-        ('application/json; odata=verbose; charset="UTF-16LE"; x=y', ContentType.JSON),
-        ("application/json; charset=iso-8859-1", None),
-        ("application/x-protobuf; charset=utf-16", None),
+        ("application/json; charset=iso-8859-1", ContentType.JSON),
         ("application/x-www-form-urlencoded", None),
         ("text/plain", None),
         ("", None),
@@ -127,18 +123,6 @@ def test_an_error_has_the_details_of_its_handler() -> None:
     assert received == {"error": {"code": "INVALID_ARGUMENT", "errno": 1003, "text": "no"}}
     received = error_body(7, StatusCode.UNKNOWN, "no", {"hint": "x"})
     assert received["error"]["details"] == {"hint": "x"}
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
-@pytest.mark.parametrize("text", ['{"a": "é€"}', "[]", "7"])
-def test_json_of_any_unicode_encoding_becomes_utf_8(encoding: str, text: str) -> None:
-    assert utf8_json(text.encode(encoding)) == text.encode()
-
-
-def test_half_a_character_is_refused() -> None:
-    with pytest.raises(RpcError, match="the body is no UTF-16 text") as caught:
-        utf8_json('"a"'.encode("utf-16")[:-1])
-    assert caught.value.errno == Errno.BAD_REQUEST
 
 
 @pytest.mark.parametrize(

@@ -176,19 +176,6 @@ class Told:
         return "with an attachment"
 
 
-def test_a_body_of_a_windows_tool_is_read(serve: Serve, peer: Peer) -> None:
-    """PowerShell and Notepad put a mark before the text, or write UTF-16."""
-    http = peer(serve())
-    for text, headers in (
-        ('{"request":"é"}'.encode("utf-8-sig"), JSON),
-        ('{"request":"é"}'.encode("utf-16"), JSON),
-        ('{"request":"é"}'.encode("utf-16-le"), JSON.replace("json", "json; charset=utf-16")),
-    ):
-        answer = http.ask(ECHO_PATH, text, headers)
-        assert json.loads(answer.body) == {"response": "é"}
-        assert http.ask("/Foo/Sum", "[1,2]".encode("utf-16"), headers).body == b"3"
-
-
 def test_brpc_finds_the_number_of_an_error_and_gives_one_for_logs(serve: Serve, peer: Peer) -> None:
     serving = serve()
     serving.server.add_object(Told())

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from libevrpc.encoding.body_text import utf8_body
 from libevrpc.errors import ConfigError, Errno, ProtocolError, RpcError, StatusCode
 
 EXPIRY_HEADER: Final = "X-Libevrpc-Expiry"
@@ -85,11 +86,12 @@ def check_record(body: bytes) -> str:
     if len(body) > RECORD_BYTES_MAX:
         text = f"record of {len(body)} bytes, at most {RECORD_BYTES_MAX}"
         raise RpcError.from_errno(Errno.BAD_REQUEST, text)
+    record = utf8_body(body).decode()
     try:
-        found = json.loads(body, parse_constant=_refuse_constant)
+        found = json.loads(record, parse_constant=_refuse_constant)
         if isinstance(found, dict):
             json.dumps(found, ensure_ascii=False).encode()  # fails for half a surrogate pair
-            return body.decode()
+            return record
     except (ValueError, RecursionError) as exc:
         reason = str(exc) or "nested too deeply"
         raise RpcError.from_errno(Errno.BAD_REQUEST, f"record is not JSON: {reason}") from None
