@@ -16,7 +16,7 @@ if [[ $python = 3.* ]]; then
 fi
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2] + "t" * ("t" in sys.abiflags))')
 extras=dev,cli,crc,metrics,otel,snappy,sql,zk
-[[ $version != *t ]] || extras=threads,cli,metrics,otel,snappy,sql,zk
+[[ $version != *t ]] || extras=threads,cli,crc,metrics,otel,snappy,sql,zk
 venv=.venv-$version
 [ -x "$venv/bin/python" ] || "$python" -m venv --without-pip "$venv"
 if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.* pyproject.toml libevrpc/native/*.[ch] -newer "$venv/.installed")" ]; then

@@ -46,6 +46,7 @@ def test_an_install_runs_the_cluster_of_the_tutorial(source, compiler, plane, tm
     with contextlib.closing(Reader(tmp_path, python)) as reader:
         reader.run("python -c 'import libevrpc; print(libevrpc.__file__)'", f"{tmp_path}/venv/...")
         reader.run("libevrpc --version", f"libevrpc {__version__}\ndata plane: {plane}")
+        reader.run("python -c 'import httptools, rich; print(1)'", "1")  # These need no extra.
         for page in TUTORIAL[:2]:  # the third page needs an extra
             reader.follow((ROOT / page).read_text())
 
