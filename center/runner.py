@@ -74,7 +74,7 @@ from libevrpc import Deferred, RpcServer
 from libevrpc.clock import boottime_s, unix_us
 from libevrpc.config.center_settings import CenterSettings
 from libevrpc.config.derived import tls_mode
-from libevrpc.config.loading import INTERNAL
+from libevrpc.config.loading import FILE_PLACE, INTERNAL
 from libevrpc.config.rule_file import RuleFile
 from libevrpc.errors import ConfigError, Errno, EvrpcError, ProtocolError
 from libevrpc.gen import center_pb2
@@ -381,7 +381,6 @@ class Runner:
             tls_client_cert=settings.tls_client_cert,
             allow=(),
             admins=(),
-            reload_rules=False,
             **_connections_for(settings),
             concurrency_max=(),
             connection_age_max_s=0.0,
@@ -398,7 +397,7 @@ class Runner:
         )
         service = CenterService(self.snapshot, self._polls, self, self._figures, settings=settings)
         server.add_service(service, inline=True)
-        if settings.reload_rules:
+        if FILE_PLACE in settings.places():
             rule_file = RuleFile(settings, ("register",), check_rules, service.apply_rules)
             parts_of(server).threads.rule_file = rule_file
         server.add_service({"Figures": self._overview.answer}, OVERVIEW, inline=True)

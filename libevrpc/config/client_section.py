@@ -6,7 +6,7 @@ from libevrpc.config import rules
 from libevrpc.config.client_settings import ClientSettings
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ClientSection(ClientSettings):
     """All of the section `[client]`.
 

@@ -202,12 +202,12 @@ class Reloading[T]:
         self._paths = list(filter(None, paths))
         # The state is taken first, so that a change during the read is noticed. Both are stored
         # together, so that a slower thread cannot leave an old value beside a new state.
-        self._latest = list(map(_state, self._paths)), read()
+        self._latest = list(map(file_state, self._paths)), read()
         self._again_s = math.inf
 
     def __call__(self) -> T:
         """Return the newest valid value."""
-        state, (seen, value) = list(map(_state, self._paths)), self._latest
+        state, (seen, value) = list(map(file_state, self._paths)), self._latest
         if state != seen or monotonic_s() >= self._again_s:
             try:
                 value, self._again_s = self._read(), math.inf
@@ -226,7 +226,7 @@ class ShownToken(Reloading[bytes]):
         super().__init__("token", [path], lambda: getattr(read_tokens(path), "shown", b""))
 
 
-def _state(path: str) -> tuple[int, int, int] | None:
+def file_state(path: str) -> tuple[int, int, int] | None:
     """Return numbers that change when a file is replaced, written or gets another mode."""
     try:
         found = os.stat(path)

@@ -2,12 +2,11 @@
 
 import re
 
-_QUOTED = "\"[^\"]*\"|'[^']*'|\u201c[^\u201c\u201d]*\u201d|\u2018[^\u2018\u2019]*\u2019"
-"""Text in straight quotes, or in the typographic quotes of word processors."""
+_QUOTED = "\"[^\"]*\"|'[^']*'"
 _COMMENT = rf"(?:(?<![^\s,])(?:{_QUOTED})|[^#;]|(?<=\S)[#;])*"
 """The part of a line before its comment: `#` and `;` count only after a blank, outside quotes."""
 _MARKS = "\"'\u00ab\u00bb\u2018\u2019\u201a\u201c\u201d\u201e\u2039\u203a"
-"""Quotation marks, also those of other languages than English."""
+"""Quotation marks. A typographic one is refused, or it would become part of a name or a path."""
 
 
 def plain_value(text: str) -> str:
@@ -26,10 +25,10 @@ def unquoted(text: str) -> str:
     """Return a text without the quotes around it.
 
     Raises:
-        ValueError: it begins with a quote that does not end where the text ends.
+        ValueError: it begins with a quotation mark, but is not one text in straight quotes.
     """
-    if text[:1] not in tuple("\"'\u201c\u2018"):
-        return text
-    if not re.fullmatch(_QUOTED, text):
-        raise ValueError(f"the {text[0]} at its start must end it too")
-    return text[1:-1]
+    if re.fullmatch(_QUOTED, text):
+        return text[1:-1]
+    if text.startswith(tuple(_MARKS)):
+        raise ValueError("quotes must be straight (\" or '), and surround the whole value")
+    return text

@@ -1,23 +1,33 @@
 """`RuleFile`: takes changed access rules from the ini file of a running server or center."""
 
+import dataclasses
 import logging
-from collections.abc import Callable
+import mmap
+import re
+from collections.abc import Callable, Iterable
+from typing import Any
 
 from libevrpc.config.base import Settings
-from libevrpc.config.credentials import Reloading
-from libevrpc.config.loading import FILE_PLACE, is_overridden, reread
+from libevrpc.config.credentials import file_state
+from libevrpc.config.inifile import parse_ini
+from libevrpc.config.loading import FILE_PLACE, is_overridden, place_in, values_in
 from libevrpc.config.patterns import ACCESS_SETTINGS
+from libevrpc.config.rules import require
+from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
 
 log = logging.getLogger(__name__)
+
+_OF_IDENTITIES = ("token_file", "tls", "tls_ca_file", "tls_client_cert")
+"""The settings that decide which names the callers have."""
 
 
 class RuleFile[Kind: Settings]:
     """Reads the file again after each change. One thread at a time may use it.
 
     Args:
-        settings: with which the program has started.
-        names: the settings that may change.
+        settings: with which the program has started. Their `places` have `FILE_PLACE`.
+        names: the settings that may change, unless an argument or a variable has set them.
         check: raises ConfigError for rules with which the program would not start.
         apply: puts new rules into effect.
     """
@@ -31,55 +41,80 @@ class RuleFile[Kind: Settings]:
         check: Callable[[Kind], object],
         apply: Callable[[Kind], object],
     ) -> None:
-        self._first = self._applied = self._polled = settings
-        self._is_valid = True
+        self._applied = settings
         self._check = check
         self._apply = apply
-        self._path = settings.places().get(FILE_PLACE, "")
-        fixed = [each for each in names if is_overridden(settings, each)]
-        self._names = [each for each in names if self._path and each not in fixed]
-        if not self._path:
-            log.warning("reload_rules has no effect: this program has no ini file")
-        elif fixed:
-            text = "reload_rules does not change %s, since an argument or a variable sets it"
-            log.warning(text, " or ".join(fixed))
+        self._path = settings.places()[FILE_PLACE]
+        self._names = [each for each in names if not is_overridden(settings, each)]
+        # A file that has not changed causes no warning, even if the program gives up its rights.
+        self._polled = self._warned = file_state(self._path)
+        self._taken: object = None
+        self._has_changed = mmap.mmap(-1, 1)  # Forked processes share this byte.
 
     def start(self) -> None:
-        """Apply the file as it is now.
+        """Apply the file as it is now. A program may have deleted it after reading its settings.
 
         Raises:
-            ConfigError: it is damaged. This process may be the fork of a parent that still has the
-                rules of its own start, which must not admit a caller again.
+            ConfigError: it is missing or damaged, and another process has taken changes from it.
+                The fork of a parent with older rules must not admit a caller again.
         """
-        self._latest = Reloading("set of access rules", [self._path], self._read)
-        self._apply_changes(self._latest())
+        try:
+            self._take(self._read())
+        except ConfigError:
+            if self._has_changed[0]:
+                raise
 
     def poll(self) -> None:
         """Apply the file if it has changed, and has then stayed the same since the last call."""
-        # An editor may have written only a part, whose rules could admit more than the whole.
-        earlier, self._polled = self._polled, self._latest()
-        if earlier is self._polled and self._is_valid:
-            self._apply_changes(earlier)
+        earlier, state = self._polled, file_state(self._path)
+        self._polled = state
+        if not self._names or state in (None, self._taken) or state != earlier:
+            return
+        try:
+            settings = self._read()
+        except ConfigError as exc:  # The next call tries again: descriptors may have been scarce.
+            if state != self._warned:
+                log.warning("the previous set of access rules stays in use: %s", exc)
+            self._warned = state
+            return
+        if file_state(self._path) == state:
+            self._taken = state
+            self._take(settings)
 
     def _read(self) -> Kind:
-        if not self._names:
-            return self._first
-        was_valid, self._is_valid = self._is_valid, False
-        settings = reread(self._first, self._names)
-        for name in (each for each in ACCESS_SETTINGS if each in self._names):
-            if getattr(self._applied, name) and not getattr(settings, name):
-                text = f"it has no rule in {name}, which would admit everyone"
-                raise ConfigError(f"{self._path}: {text}; if you mean that, write {name} = *=*")
-        with settings.located(self._names[0]):
-            self._check(settings)
-        if not was_valid:
-            log.info("%s is valid again", self._path)
-        self._is_valid = True
-        return settings
+        """Return the settings with the file's rules, or raise ConfigError."""
+        old, text = self._applied, read_text(self._path)
+        values = values_in(parse_ini(text, self._path), self._path).get(old.SECTION, {})
+        rules: dict[str, Any] = {name: values.get(name, ()) for name in self._names}
+        changed = {name: value for name, value in rules.items() if value != getattr(old, name)}
+        if not changed:
+            return old
+        try:
+            self._check_file(text, values, changed)
+            self._check(new := dataclasses.replace(old, **changed))
+        except ConfigError as exc:
+            raise ConfigError(f"{place_in(self._path, old.SECTION)}: {exc}") from exc
+        return new
 
-    def _apply_changes(self, settings: Kind) -> None:
+    def _check_file(self, text: str, values: dict[str, object], changed: Iterable[str]) -> None:
+        """Raise ConfigError if the file may be half written, or is meant for the next start."""
+        old, unended_line = self._applied, re.split(r"[\r\n]", text)[-1].strip().lower()
+        require(bool(values), "the section is missing or empty")
+        for name in changed:
+            if name in ACCESS_SETTINGS and not values.get(name):
+                cause = f"it has no rule in {name}, which would admit everyone"
+                raise ConfigError(f"{cause}; if you mean that, write {name} = *=*")
+            if unended_line.startswith(name):  # A part of a line may admit more than the whole.
+                raise ConfigError(f"{name} may be cut off; end its line with a line break")
+        for name in (each for each in _OF_IDENTITIES if each in values):
+            # Rules for identities that nobody has yet would shut out every caller.
+            is_same = is_overridden(old, name) or values[name] == getattr(old, name)
+            require(is_same, f"{name} has changed too, which needs a restart")
+
+    def _take(self, settings: Kind) -> None:
         changed = [e for e in self._names if getattr(settings, e) != getattr(self._applied, e)]
         if changed:
+            self._has_changed[0] = 1
             self._apply(settings)
             self._applied = settings
             log.info("took the changed %s from %s", " and ".join(changed), self._path)

@@ -22,13 +22,13 @@ def similarity(one: str, other: str) -> float:
     return difflib.SequenceMatcher(None, one, other).ratio()
 
 
-def nearest(word: str, known: Iterable[str]) -> str:
+def nearest(word: str, known: Iterable[str], similarity_min: float = 0.5) -> str:
     """Return "; did you mean ...?" for the known word most like `word`, or the list of all."""
     words = sorted(known)
     spelled = {each.lower(): each for each in words}
     if word in _OTHER_WORDS_FOR_LISTEN and "listen" in words:
         word = "listen"
-    close = closest(word.lower(), spelled, similarity_min=0.5)
+    close = closest(word.lower(), spelled, similarity_min=similarity_min)
     if close:
         return f"; did you mean {spelled[close[0]]!r}?"
     return f"; known: {', '.join(words)}"

@@ -1,6 +1,6 @@
-"""Read text files in UTF-8, or in another Unicode encoding that their first bytes name."""
+"""Read text files, which are UTF-8 with or without a byte order mark."""
 
-import codecs
+import contextlib
 import os
 from typing import TYPE_CHECKING
 
@@ -9,38 +9,17 @@ from libevrpc.errors import ConfigError
 if TYPE_CHECKING:
     from pathlib import Path
 
-_MARKS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark is the start of this one
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
-
 
 def decode_text(data: bytes, origin: str) -> str:
-    """Decode UTF-8, or the Unicode encoding that a byte order mark names; remove the mark.
-
-    Other encodings are refused, since their bytes do not show which one it is.
-
-    Args:
-        data: the content.
-        origin: the file's name, for messages.
+    """Return the text in a file's content.
 
     Raises:
-        ConfigError: names the line and what would be right.
+        ConfigError: it is not UTF-8. The message begins with `origin`.
     """
-    mark, encoding = next((each for each in _MARKS if data.startswith(each[0])), (b"", "utf-8"))
-    data = data[len(mark) :]
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError as exc:
-        line = data[: exc.start].decode(encoding, "replace").count("\n") + 1
-        name = encoding[:6].upper().removesuffix("-")
-        raise ConfigError(f"{origin}:{line}: not {name} text; save the file as UTF-8") from None
-    if "\0" in text:  # as UTF-16 without a mark has
-        raise ConfigError(f"{origin}: holds zero bytes, so it is no UTF-8 text; save it as UTF-8")
-    return text
+    if b"\0" not in data:  # UTF-16 without a mark would pass as UTF-8 with zero bytes.
+        with contextlib.suppress(UnicodeDecodeError):
+            return data.decode("utf-8-sig")
+    raise ConfigError(f"{origin}: not UTF-8 text; save it as UTF-8")
 
 
 def read_text(path: str | Path) -> str:

@@ -10,9 +10,8 @@ from libevrpc.call.interception import Interceptor
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.derived import tls_mode
-from libevrpc.config.loading import adjusted
+from libevrpc.config.loading import FILE_PLACE, adjusted
 from libevrpc.config.origins import canonical_origin
-from libevrpc.config.rule_file import RuleFile
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.observe.metrics import Metric
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
@@ -109,7 +108,9 @@ class ServerParts:
         self.own_pages = OwnPages(
             settings, self._read_for_pages, lambda: self.services.offers, watch
         )
-        if settings.reload_rules:
+        if FILE_PLACE in settings.places():
+            from libevrpc.config.rule_file import RuleFile  # It loads the reader of ini files.
+
             names = "allow", "admins"
             self.threads.rule_file = RuleFile(settings, names, self._check_rules, self._apply_rules)
         self.own_pages.pages._metrics_.append(self._tls_metrics)

@@ -170,7 +170,7 @@ def folder(tmp_path, monkeypatch):
 )
 def test_rules_that_cannot_work_stop_the_start(folder, rules, tokens, reason):
     (folder / "c.ini").write_text(f"[center]\nregister = {rules}\ntoken_file = {tokens}\n")
-    with pytest.raises(ConfigError, match=f"c.ini:2: .*register.*{reason}"):
+    with pytest.raises(ConfigError, match=rf"c.ini \[center\]: .*register.*{reason}"):
         load_center(1, config="c.ini")
 
 

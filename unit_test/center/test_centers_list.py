@@ -164,7 +164,7 @@ def test_a_file_that_cannot_be_read_is_one_line(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="centers_list: cannot read it: No such file"):
         read_centers_list(tmp_path / "centers_list")
     (tmp_path / "centers_list").write_bytes(b"1 \xff 1 2")
-    with pytest.raises(ConfigError, match="centers_list:1: not UTF-8 text"):
+    with pytest.raises(ConfigError, match="centers_list: not UTF-8 text"):
         read_centers_list(tmp_path / "centers_list")
 
 

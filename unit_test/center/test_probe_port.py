@@ -74,7 +74,7 @@ def test_a_port_in_use_is_refused_and_leaves_nothing_open(center, probes, tmp_pa
             node.start()
         assert_closed(probes)
         (ini := tmp_path / "center.ini").write_text(f"[center]\nprobe_listen = {node.address}\n")
-        with pytest.raises(ConfigError, match=rf"center\.ini:2: .*{node.address}"):
+        with pytest.raises(ConfigError, match=rf"center\.ini \[center\]: .*{node.address}"):
             center(2, config=ini).start()
 
 

@@ -61,8 +61,6 @@ def test_the_request_may_come_from_a_file_or_standard_input(
     missing = run(*words, "@/nowhere/request.json")
     assert (missing.status, "cannot read it" in missing.err) == (2, True)
     file.write_text(HI, "utf-16")
-    assert run(*words, f"@{file}").json == {"response": "hi"}
-    file.write_bytes(b"\xff")
     assert "not UTF-8" in run(*words, f"@{file}").err
 
 

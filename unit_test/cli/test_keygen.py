@@ -27,6 +27,7 @@ from libevrpc.cli.main import main
 from libevrpc.clock import unix_s
 from libevrpc.config.kinds import KINDS
 from libevrpc.config.loading import load_settings
+from libevrpc.errors import ConfigError
 from libevrpc.system import system
 
 DAY_S = 86400
@@ -135,7 +136,7 @@ def test_the_rules_do_not_depend_on_the_order_of_the_commands(cluster, keygen):
     assert added["folders"] == {"keys/orders": os.path.abspath("keys/orders")}
     assert added["changed"] == ["keys/center-1/libevrpc.ini", "keys/center-2/libevrpc.ini"]
     assert "no identity yet: shop" in added["notes"][1]
-    assert "centers are running" in added["notes"][2]
+    assert "copy the changed files" in added["notes"][2]
     assert keygen("identity keys/shop")["changed"] == []
     assert len(keygen("identity keys/night --admin")["changed"]) == 2
     for name, allow in (("stock", "*=*"), ("orders", "*=shop ops")):
@@ -243,9 +244,9 @@ def test_a_damaged_file_gets_one_line_and_changes_nothing(cluster, refuse):
         (add, "authority/roster.json", roster.replace("8899", "0"), "is damaged"),
         (add, "authority/roster.json", roster.replace('"center"', '"retired"'), "needs centers"),
         (add, "center-2/libevrpc.ini", "", "has no section [center]"),
-        (add, "center-2/libevrpc.ini", "junk", "center-2/libevrpc.ini:1:"),
-        (add, "center-2/libevrpc.ini", "[center]\nregister = a", "libevrpc.ini:2: register"),
-        (add, "center-2/libevrpc.ini", "[center]\nregister = 'a=b", "libevrpc.ini:2: register"),
+        (add, "center-2/libevrpc.ini", "junk", "center-2/libevrpc.ini', line: 1"),
+        (add, "center-2/libevrpc.ini", "[center]\nregister = a", "ini [center]: register"),
+        (add, "center-2/libevrpc.ini", "[center]\nregister = 'a=b", "ini [center]: register"),
         (renew, "ops/tls.key", "", "ops/tls.key: not a key"),
         (renew, "ops/ca.pem", "", "ops/ca.pem: not a certificate"),
     ):
@@ -282,7 +283,7 @@ def test_edits_stay_as_they_were_saved(cluster, keygen):
     second.symlink_to(Path("linked.ini").absolute())
     second.write_text("[center]\nregister = New=new\n")  # as after a command that was killed
     key = Path("keys/authority/ca.key")
-    key.write_text(key.read_text().replace("\n", " \r\n\r\n  "), encoding="utf-16")
+    key.write_text(key.read_text().replace("\n", " \r\n\r\n  "), encoding="utf-8-sig")
     edit("keys/stock/libevrpc.ini", "admins = ops", "admins = # nobody")
     keygen("identity keys/new --serves New,Newer")
     keygen("identity keys/night --admin")
@@ -502,19 +503,58 @@ def test_a_user_who_may_not_set_the_owner_keeps_the_group_and_gets_a_note(
     assert owners("keys/ops")["tls.pem"] == (0, 999)
 
 
-def test_only_a_cluster_that_reloads_its_rules_gets_that_setting_in_new_folders(keygen):
-    def reloads(name, section):
-        return load_settings(KINDS[section], config=f"keys/{name}/libevrpc.ini").reload_rules
+def test_new_rules_need_no_restart(cluster, keygen):
+    for line in ("identity keys/orders --serves Orders", "identity keys/night --admin"):
+        assert "nothing needs a restart" in keygen(line)["notes"][-1]
 
-    keygen("cluster keys --centers 127.7.0.1")
-    notes = keygen("identity keys/stock --serves Stock")["notes"]
-    assert reloads("center-1", "center")
-    assert reloads("stock", "server")
-    assert "nothing needs a restart" in notes[-1]
-    assert "nothing needs a restart" in keygen("identity keys/ops --admin")["notes"][-1]
-    path = Path("keys/center-1/libevrpc.ini")
-    path.write_text(path.read_text().replace("reload_rules = true", ""))  # as 0.4.0 wrote it
-    assert "restart them" in keygen("identity keys/orders --serves Orders")["notes"][-1]
-    keygen("identity keys/center-2 --center 127.7.0.2")
-    assert not reloads("orders", "server")
-    assert not reloads("center-2", "center")
+
+def as_in_0_5_0(*names):
+    for name in names:
+        edit(f"keys/{name}/libevrpc.ini", "no restart.\n", "no restart.\nreload_rules = true\n")
+
+
+def test_an_upgrade_gives_the_files_of_a_new_folder_and_may_be_repeated(cluster, keygen, run):
+    new = contents()
+    as_in_0_5_0("center-1", "center-2", "stock")
+    with pytest.raises(ConfigError, match="'reload_rules'.*libevrpc keygen upgrade"):
+        settings("server", "stock")
+    assert keygen("upgrade keys/stock") == {"changed": ["keys/stock/libevrpc.ini"], "notes": []}
+    assert len(keygen("upgrade keys/center-1/libevrpc.ini")["changed"]) == 1
+    shown = "changed keys/center-2/libevrpc.ini\nkeys is up to date\n"
+    assert run("keygen", "upgrade", "keys").out == shown
+    assert contents() == new
+    assert keygen("upgrade keys") == {"changed": [], "notes": []}
+
+
+def test_an_upgrade_keeps_all_that_a_user_has_written(keygen):
+    text = (
+        "\ufeff# für uns\r\n[Server]\r\n{0}Edition: 0.4 ; why\r\n{1}allow = *=ada\r\n"
+        "[client]\r\n{0}even_keys = true\r\n[center]\n{0}assignment = ring\n{0}reload_rules = no"
+    )
+    Path("own.ini").write_text(text.format("", "reload_rules = true\r\n"), "utf-8", newline="")
+    Path("own.ini").chmod(0o640)
+    Path("libevrpc.ini").symlink_to("own.ini")
+    notes = keygen("upgrade .")["notes"]
+    assert Path("own.ini").read_bytes().decode() == text.format("# No longer a setting: ", "")
+    assert stat.S_IMODE(os.stat("own.ini").st_mode) == 0o640
+    assert len(notes) == 4
+    assert notes[0].startswith("libevrpc.ini [server]: `Edition: 0.4 ; why` is now a comment")
+
+
+def test_an_upgrade_that_meets_a_mistake_changes_nothing(cluster, refuse):
+    as_in_0_5_0("center-1", "stock")
+    edit("keys/stock/libevrpc.ini", "allow =", "alow =")
+    refuse("upgrade keys", "stock/libevrpc.ini [server]: unknown key 'alow'")
+    refuse("upgrade keys/authority", "has no libevrpc.ini")
+    refuse("upgrade nowhere", "nowhere: cannot read it")
+    refuse("upgrade keys --renew", "does not go with")
+    refuse("upgrade keys --name ops", "for a token")
+
+
+def test_other_commands_work_on_an_older_folder_and_name_the_upgrade(cluster, keygen):
+    as_in_0_5_0("center-1")
+    for line in ("identity keys/orders --serves Orders", "cluster keys --renew"):
+        assert "`libevrpc keygen upgrade keys`" in keygen(line)["notes"][-1]
+    keygen("upgrade keys")
+    assert "Orders=orders" in settings("center", "center-1").register
+    assert "upgrade" not in keygen("cluster keys --renew")["notes"][-1]

@@ -41,5 +41,5 @@ def test_a_missing_or_wrong_target_is_named(tmp_path):
     with pytest.raises(ConfigError, match=r"no target.*LIBEVRPC_TARGET"):
         RpcClient()
     (path := tmp_path / "client.ini").write_text("[client]\ntarget = centre://a:1\n")
-    with pytest.raises(ConfigError, match=r"client\.ini:2: .*centre"):
+    with pytest.raises(ConfigError, match=r"client\.ini \[client\]: .*centre"):
         RpcClient(config=path)

@@ -79,7 +79,7 @@ def test_a_secret_of_owner_and_group_is_read(tmp_path: Path, mode: int) -> None:
     assert read_secrets(path, "token_file") == [SECRET]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_secret_is_read_as_editors_save_it(tmp_path: Path, encoding: str) -> None:
     path = file_of(tmp_path, "")
     path.write_bytes(f"# Schlüssel\r\n{SECRET}\r\n".encode(encoding))

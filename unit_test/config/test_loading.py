@@ -21,7 +21,7 @@ def test_equal_settings_keep_their_own_origins(tmp_path):
     loaded += [load_settings(ClientSettings, arguments=given) for given in ({"timeout_s": 5}, {})]
     assert len(set(loaded)) == 1
     assert load_settings(ClientSettings) is loaded[-1]
-    places = [{"timeout_s": f"{path}:2"} for path in files] + [{}, {}]
+    places = [{"timeout_s": f"{path} [client]"} for path in files] + [{}, {}]
     for made in (loaded, [adjusted(each, {"tls": "required"}) for each in loaded]):
         assert [each.places() for each in made] == places
         assert ["timeout_s" in each._given_names_() for each in made] == [True, True, True, False]

@@ -1,4 +1,4 @@
-"""Errors in an ini file that show only when a value is used: they name file and line as well."""
+"""Errors in an ini file that show only when a value is used: they name file and section as well."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -45,7 +45,7 @@ def center(config: Path) -> None:
         (center, "peer_bind = 0.0.0.0", "peer_bind = 0.0.0.0: reachable from other machines"),
     ],
 )
-def test_an_error_at_the_start_has_the_line_of_the_setting(
+def test_an_error_at_the_start_has_the_place_of_the_setting(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     use: Callable[[Path], None],
@@ -59,7 +59,7 @@ def test_an_error_at_the_start_has_the_line_of_the_setting(
     path.write_text(f"# mine\n[{use.__name__}]\n{line}\n")
     with pytest.raises(ConfigError) as caught:
         use(path)
-    assert str(caught.value).startswith(f"{path}:3: {text}")
+    assert str(caught.value).startswith(f"{path} [{use.__name__}]: {text}")
 
 
 def test_an_error_in_an_argument_has_no_file(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ def load(request, tmp_path):
     ],
 )
 def test_quoted_names_are_refused(load, name, form, quotes):
-    with pytest.raises(ConfigError, match=f"{name}.*(without quotes|must end it too)"):
+    with pytest.raises(ConfigError, match=f"{name}.*(without quotes|must be straight)"):
         load(name, form.format(*quotes))
 
 
@@ -48,7 +48,7 @@ def test_an_apostrophe_or_a_rule_for_nobody_is_accepted(load, rule):
     assert load("allow", rule) == (rule,)
 
 
-@pytest.mark.parametrize("text", ['"A=a b, B=c"', "'A=a b', \u201cB=c\u201d"])
+@pytest.mark.parametrize("text", ['"A=a b, B=c"', "'A=a b', \"B=c\""])
 def test_quotes_may_surround_whole_rules(text):
     settings = load_settings(KINDS["server"], environ={"LIBEVRPC_SERVER_ALLOW": text})
     assert settings.allow == ("A=a b", "B=c")

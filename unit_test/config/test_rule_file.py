@@ -1,6 +1,5 @@
-"""With `reload_rules`, running servers and centers take changed access rules from their files."""
+"""Running servers and centers take changed access rules from their files."""
 
-import codecs
 import contextlib
 import logging
 import os
@@ -17,6 +16,7 @@ from libevrpc.config.credentials import write_secret
 from libevrpc.config.loading import load_settings
 from libevrpc.config.rule_file import RuleFile
 from libevrpc.config.server_settings import ServerSettings
+from libevrpc.server.server import parts_of
 from unit_test.interop.clusters import wait_until
 from unit_test.support.net import free_ports
 
@@ -33,18 +33,16 @@ def _tokens(tmp_path, monkeypatch):
 
 
 def write(*lines, section="server"):
-    """Replace the file in one step, with a header that asks for the reload."""
+    """Replace the file in one step."""
     with open("new.ini", "w") as file:
-        print(
-            f"[{section}]", "token_file = all", "reload_rules = true", *lines, sep="\n", file=file
-        )
+        print(f"[{section}]", "token_file = all", *lines, sep="\n", file=file)
     os.replace("new.ini", "own.ini")
 
 
 class Watched:
-    def __init__(self, **arguments):
+    def __init__(self, config="own.ini", **arguments):
         self.taken = []
-        settings = load_settings(ServerSettings, config="own.ini", arguments=arguments)
+        settings = load_settings(ServerSettings, config=config, arguments=arguments)
         self.file = RuleFile(settings, ("allow", "admins"), bool, self.taken.append)
         self.file.start()
 
@@ -76,13 +74,14 @@ def test_the_first_part_of_a_damaged_file_is_not_taken():
 @pytest.mark.parametrize(
     ("content", "cause"),
     [
-        (b"", "has no section [server]"),
+        (b"", "own.ini [server]: the section is missing or empty"),
         (b"[server]\nadmins = bob\n", "write allow = *=*"),
+        (b"[server]\nallow = *=*", "end its line with a line break"),
+        (b"[server]\ntls_ca_file = ca\nallow = *=bob\n", "tls_ca_file has changed too"),
         (b"[server]\nallow =\n", "write allow = *=*"),
-        (b"[server]\nalow = *=bob\n", "own.ini:2: unknown key 'alow'"),
+        (b"[server]\nalow = *=bob\n", "own.ini [server]: unknown key 'alow'"),
         (b"[server]\nallow = *='bob'\n", "without quotes"),
         (b"[server]\nallow = *=b\xf6b\n", "not UTF-8"),
-        (None, "cannot read it"),
     ],
 )
 def test_a_damaged_file_is_logged_once_and_a_repaired_one_is_taken(
@@ -90,13 +89,41 @@ def test_a_damaged_file_is_logged_once_and_a_repaired_one_is_taken(
 ):
     write("allow = *=ada")
     watched = Watched()
-    os.remove("own.ini")
-    if content is not None:
-        (tmp_path / "own.ini").write_bytes(content)
+    (tmp_path / "own.ini").write_bytes(content)
     assert watched.poll(4) == []
     [message] = caplog.messages
     assert "previous set of access rules stays in use" in message
     assert cause in message
+    write("allow = *=bob")
+    assert watched.poll() == [(("*=bob",), ())]
+
+
+def test_no_part_of_a_file_admits_more_than_the_whole(tmp_path):
+    write("allow = *=ada")
+    watched = Watched()
+    text = "[server]\r\ntoken_file = all\r\n  Allow = *=*, Vault=ada\r\n"
+    for length in range(len(text)):
+        (tmp_path / "own.ini").write_text(text[:length], newline="")
+        watched.poll()
+    assert watched.poll() == [(("*=*", "Vault=ada"), ())]
+
+
+def test_a_deleted_file_changes_nothing_until_it_is_back(caplog):
+    write("allow = *=ada")
+    watched = Watched()
+    os.remove("own.ini")
+    watched.file.start()
+    assert (watched.poll(4), caplog.messages) == ([], [])
+    write("allow = *=bob")
+    assert watched.poll() == [(("*=bob",), ())]
+
+
+def test_a_file_without_the_section_may_change_and_gain_it(monkeypatch, caplog):
+    write(section="client")
+    monkeypatch.setenv("LIBEVRPC_CONFIG", "own.ini")
+    watched = Watched(config=None, token_file="all")
+    write("timeout_s = 3", section="client")
+    assert (watched.poll(4), caplog.messages) == ([], [])
     write("allow = *=bob")
     assert watched.poll() == [(("*=bob",), ())]
 
@@ -106,7 +133,7 @@ def test_a_file_is_read_as_people_save_it_and_after_a_change_of_folder(tmp_path,
     watched = Watched()
     monkeypatch.chdir(tmp_path.parent)
     text = '[Server]\r\n\r\nALLOW = "*=bob"  # since May\r\n'
-    (tmp_path / "own.ini").write_bytes(codecs.BOM_UTF16_LE + text.encode("utf-16-le"))
+    (tmp_path / "own.ini").write_bytes(text.encode("utf-8-sig"))
     assert watched.poll() == [(("*=bob",), ())]
 
 
@@ -121,23 +148,28 @@ def test_a_process_that_starts_later_never_begins_with_its_parents_rules():
         watched.file.start()
 
 
-def test_a_wrong_rule_at_the_start_has_its_line():
+def test_a_wrong_rule_at_the_start_has_its_place():
     write("listen = 127.0.0.1:0", "allow = *=ada,bob")
-    with pytest.raises(ConfigError, match=r"own\.ini:5: allow: 'bob' is not one rule"):
+    with pytest.raises(ConfigError, match=r"own\.ini \[server\]: allow: 'bob' is not one rule"):
         RpcServer(config="own.ini")
 
 
 def test_an_argument_still_wins_over_the_file(caplog):
     write("allow = *=ada")
     watched = Watched(allow="*=ops")
-    assert "reload_rules does not change allow" in caplog.text
     write("allow = *=bob", "admins = bob")
     assert watched.poll() == [(("*=ops",), ("bob",))]
+    assert not caplog.messages
 
 
-def test_the_setting_warns_without_a_file(caplog):
-    RpcServer("127.0.0.1:0", reload_rules=True)
-    assert "reload_rules has no effect" in caplog.text
+def test_a_server_without_a_regular_file_watches_nothing():
+    reader, writer = os.pipe()
+    os.write(writer, b"[server]\nworkers = 3\n")
+    os.close(writer)
+    with open(reader, "rb"):
+        piped = RpcServer(config=f"/dev/fd/{reader}")
+    assert piped.settings.workers == 3
+    assert [parts_of(each).threads.rule_file for each in (piped, RpcServer())] == [None, None]
 
 
 class Vault:
@@ -208,16 +240,21 @@ def test_new_rules_hide_the_texts_of_errors_from_all_but_new_admins():
 
 
 @pytest.mark.live
-def test_without_the_setting_an_edit_waits_for_a_restart():
+@pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_after_a_fork_has_taken_rules_no_other_starts_without_the_file():
     write("allow = *=ada")
-    with (
-        serving(config="own.ini") as asking,
-        serving(config="own.ini", reload_rules=False) as other,
-    ):
-        write("allow = *=bob")
-        wait_until(lambda: asking.settings.allow == ("*=bob",))
-        with RpcClient(other.address, token_file="bob") as bob:
-            assert not may_open(bob)
+    watched = Watched()
+    write("allow = *=bob")
+    if not (child := os.fork()):
+        try:
+            watched.poll()
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    os.remove("own.ini")
+    with pytest.raises(ConfigError, match="cannot read it"):
+        watched.file.start()
 
 
 @pytest.mark.live

@@ -57,7 +57,7 @@ def test_wrong_options_are_one_line_each(
     assert "cannot read it" in refused_here(*single.words(1, centers_list="/nowhere/list")[2:])
     bad = tmp_path / "bad.ini"
     bad.write_text("[center]\nheartbeat = 1\n")
-    assert "bad.ini:2" in refused_here(*words, "--config", str(bad))
+    assert "bad.ini [" in refused_here(*words, "--config", str(bad))
     bad.write_text("[center]\nlease_s = 0.15\n")
     assert "lease_s" in refused_here(*words, "--config", str(bad))
     listed = tmp_path / "centers_list"

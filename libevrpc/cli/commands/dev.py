@@ -164,8 +164,8 @@ def _labels_of(targets: Sequence[str]) -> list[str]:
 
 def _flags_of(given: argparse.Namespace, host: str, target: str) -> list[str]:
     """Return the flags for each `libevrpc serve`. A registry among them is a further one."""
-    names = (*rules_of(ServerSettings), "config", "log_level")
-    values = {name: getattr(given, name) for name in names} | {"start_method": given.chosen_method}
+    names = (*rules_of(ServerSettings), "config", "log_level", "start_method")
+    values = {name: getattr(given, name) for name in names}
     if given.registry:
         values["registry"] = [*given.registry, target]
     if given.listen == [format_address(host, 0)]:  # The environment has this host, and a port.

@@ -37,13 +37,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "  libevrpc keygen cluster keys --centers 10.0.0.1,10.0.0.2,10.0.0.3\n"
         "  libevrpc keygen identity keys/stock --serves Stock\n"
         "  libevrpc keygen identity keys/ops --admin --browser\n"
-        "  libevrpc keygen cluster keys --renew"
+        "  libevrpc keygen cluster keys --renew\n"
+        "  libevrpc keygen upgrade keys"
     )
     parser.add_argument(
         "kind",
-        choices=("cluster", "identity", "center", "token", "public"),
+        choices=("cluster", "identity", "upgrade", "center", "token", "public"),
         help="cluster: make a certificate authority and a folder for each center. identity: add"
-        " the folder of a service, an operator or a client."
+        " the folder of a service, an operator or a client. upgrade: bring the ini files of an"
+        " older release up to date, in the folder of a cluster or a member, or in one file."
         " center: make a center's secret key and print its public key. token: make the token"
         " that servers and clients of a cluster send. public: print the public key of an existing"
         " secret key",
@@ -121,6 +123,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
     _allow_only(given, f"keygen {given.kind}")
     if given.kind == "token":
         _write_token(given)
+    elif given.kind == "upgrade":
+        _upgrade(given)
     else:
         _print_center_key(given)
     return ExitStatus.OK
@@ -194,6 +198,20 @@ def _print_changes(cluster: Cluster, as_json: bool) -> None:
         print_line(f"changed {path}")
     for note in (*cluster.notes, f"renew before {cluster.end:%Y-%m-%d}"):
         print_line(note)
+
+
+def _upgrade(given: argparse.Namespace) -> None:
+    from libevrpc.cli.keys.upgrade import upgrade
+
+    if given.name or given.bare:
+        raise ConfigError("--name and --bare are for a token")
+    changes = upgrade(Path(given.file))
+    if given.json:
+        print_json({"changed": list(map(str, changes.files)), "notes": changes.notes})
+        return
+    changed = (f"changed {path}" for path in changes.files)
+    for line in (*changed, *changes.notes, f"{given.file} is up to date"):
+        print_line(line)
 
 
 def _write_token(given: argparse.Namespace) -> None:

@@ -5,6 +5,7 @@ import os
 import shutil
 import stat
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from libevrpc.errors import ConfigError
@@ -13,6 +14,27 @@ from libevrpc.system import system
 FOLDER_MODE = 0o700
 SECRET_MODE = 0o600
 PUBLIC_MODE = 0o644
+LOCK = "lock"
+
+
+@contextlib.contextmanager
+def locked(authority: Path) -> Iterator[None]:
+    """Make other commands wait, since each would overwrite the changes of the other.
+
+    Raises:
+        ConfigError: the folder of the cluster's authority cannot be opened.
+    """
+    with contextlib.ExitStack() as stack:
+        try:
+            descriptor = os.open(authority / LOCK, os.O_RDWR | os.O_CREAT, SECRET_MODE)
+            stack.callback(os.close, descriptor)
+            system.lock_file(descriptor, wait=True)
+        except OSError as exc:
+            raise ConfigError(
+                f"{authority}: cannot open it: {exc.strerror or exc}; `keygen cluster FOLDER` makes"
+                " a cluster, and `keygen identity FOLDER/NAME` adds to it"
+            ) from None
+        yield
 
 
 class Changes:

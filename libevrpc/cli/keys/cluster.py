@@ -9,7 +9,7 @@ from pathlib import Path
 
 from libevrpc.cli.keys import certificates, curve, ini
 from libevrpc.cli.keys.certificates import Authority, Key
-from libevrpc.cli.keys.changes import SECRET_MODE, Changes
+from libevrpc.cli.keys.changes import LOCK, SECRET_MODE, Changes, locked
 from libevrpc.cli.keys.roster import (
     AUTHORITY,
     Member,
@@ -20,15 +20,14 @@ from libevrpc.cli.keys.roster import (
     parse_host,
     read_roster,
 )
+from libevrpc.cli.keys.upgrade import needs_upgrade
 from libevrpc.config.credentials import NOTES
 from libevrpc.config.spelling import nearest
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
-from libevrpc.system import system
 
 AUTHORITY_KEY = "ca.key"
 ROSTER = "roster.json"
-LOCK = "lock"
 CENTERS_LIST = "centers_list"
 BUNDLE = "browser.p12"
 BUNDLE_PASSWORD = "browser.password"
@@ -64,7 +63,7 @@ class Cluster:
         model = next(filter(os.path.isdir, folders), None)
         if model is None:
             raise ConfigError(f"{self.root} has no center's folder; copy one back from its host")
-        rules = ini.ListSetting(model / ini.INI, "center", "register")
+        rules = ini.ListSetting(model / ini.INI, "center", "register").values
         self._add_centers([center], read_text(model / CENTERS_LIST).rstrip() + "\n", rules)
         self.notes.append(
             f"before {name} starts, all centers need its {CENTERS_LIST} and a higher"
@@ -85,20 +84,17 @@ class Cluster:
         self.notes.append(f"{name} may be called by {', '.join(callers) or 'every identity'}")
         if unknown := [each for each in callers if each not in self.roster.current]:
             self.notes.append(f"these callers have no identity yet: {', '.join(unknown)}")
-        of_centers = dict(self._settings(Role.CENTER, "center", "register"))
-        # An earlier cluster may run a release that refuses the setting.
-        reloads = any(each.is_reloaded for each in of_centers.values())
-        text = ini.server_section(folder, self._target, callers, admins, reloads)
+        text = ini.server_section(folder, self._target, callers, admins)
         self.changes.put(
             self.root / name / ini.INI, text + ini.client_section(folder, self._target)
         )
-        for path, setting in of_centers.items():
+        for path, setting in self._settings(Role.CENTER, "center", "register"):
             # A first rule would make all other members read-only.
             if not setting.values:
                 self.notes.append(f"{path} has no register rules, so anyone may register anything")
             elif rules := ini.missing_rules(setting, name, services):
                 self.changes.put(path, setting.text_with([*setting.values, *rules]))
-        self._note_restart("centers", of_centers)
+        self._note_copies()
 
     def add_client(self, name: str, *, is_admin: bool, for_browser: bool) -> None:
         """Add an identity that only calls. An admin may also steer every server."""
@@ -106,13 +102,12 @@ class Cluster:
         self.changes.put(self.root / name / ini.INI, ini.client_section(folder, self._target))
         if not is_admin:
             return
-        of_servers = dict(self._settings(Role.SERVICE, "server", "admins"))
-        for path, setting in of_servers.items():
+        for path, setting in self._settings(Role.SERVICE, "server", "admins"):
             if setting.values is None:
                 self.notes.append(f"{path} has no setting admins, so {name} cannot steer there")
             elif name not in setting.values:
                 self.changes.put(path, setting.text_with([*setting.values, name]))
-        self._note_restart("servers", of_servers)
+        self._note_copies()
 
     def renew(self, name: str, hosts: Sequence[str], *, for_browser: bool) -> None:
         """Renew one certificate, and make it valid for further `hosts`."""
@@ -128,7 +123,7 @@ class Cluster:
         self.roster.check_hosts(member)
         self._check_rules_for(member)
         self._renew(member, for_browser)
-        self._note_reload()
+        self._note_copies()
 
     def renew_all(self) -> None:
         """Renew every certificate whose folder is here, and in its last year the authority's."""
@@ -142,7 +137,7 @@ class Cluster:
                 self.notes.append(f"{name} was not renewed, because its folder is not here")
         if not self.changed_files:
             raise ConfigError(f"{self.root} has no folder to renew; copy them back from the hosts")
-        self._note_reload()
+        self._note_copies()
 
     def put_authority(self) -> None:
         """Add the folder of a new authority."""
@@ -160,6 +155,9 @@ class Cluster:
         """Write all changes."""
         if self.authority.ends_soon:
             self.notes.append(f"the authority ends on {self.authority.end:%Y-%m-%d}; {self._cure}")
+        if any(needs_upgrade(self.root / name / ini.INI) for name in self.roster.current):
+            command = f"libevrpc keygen upgrade {self.root}"
+            self.notes.append(f"this release refuses some of the ini files; run `{command}`")
         # The roster comes last, so that it names no member whose files a killed command has lost.
         self.changes.put(self.root / AUTHORITY / ROSTER, self.roster.encode())
         self.changes.apply()
@@ -191,11 +189,10 @@ class Cluster:
         return self.install_dir.rstrip("/\\") + f"/{name}"
 
     def _add_centers(
-        self, centers: list[Member], centers_list: str, model: ini.ListSetting | None
+        self, centers: list[Member], centers_list: str, rules: list[str] | None
     ) -> None:
-        rules = (model and model.values) or [ini.NOBODY_REGISTERS]
         for center in centers:
-            text = ini.center_section(self._add(center), rules, not model or model.is_reloaded)
+            text = ini.center_section(self._add(center), rules or [ini.NOBODY_REGISTERS])
             self.changes.put(self.root / center.name / ini.INI, text)
             public, secret = curve.new_key_pair()
             text = f"# {NOTES['key_file']}\n{secret}\n"
@@ -278,15 +275,9 @@ class Cluster:
             else:
                 self.notes.append(f"{path.parent} is not here, so edit {name} on its hosts")
 
-    def _note_restart(self, programs: str, settings: dict[Path, ini.ListSetting]) -> None:
-        if changed := self.changed_files:
-            text = f"if these {programs} are running, copy the changed files to them"
-            reload = all(settings[each].is_reloaded for each in changed)
-            then = "; nothing needs a restart" if reload else " and restart them one at a time"
-            self.notes.append(text + then)
-
-    def _note_reload(self) -> None:
-        self.notes.append("copy the changed files to their hosts; nothing needs a restart")
+    def _note_copies(self) -> None:
+        if self.changed_files:
+            self.notes.append("copy the changed files to their hosts; nothing needs a restart")
 
 
 @contextlib.contextmanager
@@ -309,22 +300,11 @@ def new_cluster(root: Path, install_dir: str) -> Iterator[Cluster]:
 def open_cluster(root: Path, install_dir: str) -> Iterator[Cluster]:
     """Yield the cluster in a folder, and write its changes at the end of the block.
 
-    Other commands wait meanwhile, since each would overwrite the rules that the other adds.
-
     Raises:
         ConfigError: `root` holds no cluster, or a file is damaged or cannot be written.
     """
     folder = root / AUTHORITY
-    with contextlib.ExitStack() as stack:
-        try:
-            descriptor = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT, SECRET_MODE)
-            stack.callback(os.close, descriptor)
-            system.lock_file(descriptor, wait=True)
-        except OSError as exc:
-            raise ConfigError(
-                f"{folder}: cannot open it: {exc.strerror or exc}; `keygen cluster FOLDER` makes a"
-                " cluster, and `keygen identity FOLDER/NAME` adds to it"
-            ) from None
+    with locked(folder):
         authority = certificates.read_authority(
             folder / AUTHORITY_KEY, folder / ini.AUTHORITY_CERTIFICATE
         )

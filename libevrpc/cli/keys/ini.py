@@ -1,12 +1,13 @@
 """Write the ini file of a cluster's member, and add to the rules of one that exists."""
 
+import bisect
 import re
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from libevrpc.config.inifile import parse_ini
 from libevrpc.config.kinds import KINDS
-from libevrpc.config.loading import parse_value
+from libevrpc.config.loading import parse_value, place_in
 from libevrpc.config.patterns import ANY, patterns_of_service, read_rules
 from libevrpc.config.quotes import plain_value
 from libevrpc.config.textfile import read_text
@@ -21,7 +22,7 @@ CENTER_KEY = "center.key"
 NOBODY_REGISTERS = f"{ANY}="
 """Without any rule, the centers would let every member register any service."""
 
-_RELOAD_LINES = "# An edit of the rules in this file needs no restart.\nreload_rules = true\n"
+_NO_RESTART = "# An edit of the rules in this file needs no restart.\n"
 _SERVICE = re.compile(r"[\w-]+(\.[\w-]+)*")
 _METHOD = re.compile(r"(.*\.)?[A-Z]\w*\.[a-z]\w*")
 """Centers refuse to start with a rule of this form."""
@@ -32,7 +33,6 @@ class ListSetting:
 
     Attributes:
         values: None if the file lacks the setting.
-        is_reloaded: its section has `reload_rules = true`.
 
     Raises:
         ConfigError: the file is missing or damaged.
@@ -40,36 +40,37 @@ class ListSetting:
 
     def __init__(self, path: Path, section: str, name: str) -> None:
         self._text = read_text(path)
-        sections = parse_ini(self._text, str(path)).sections
+        sections = parse_ini(self._text, str(path))
         if section not in sections:
             raise ConfigError(f"{path} has no section [{section}]; restore it from its host")
-        self._found = sections[section].get(name)
-        self._name = name
-        self.values: list[str] | None = None
-        self.place = str(path) if self._found is None else f"{path}:{self._found.line}"
-
-        def value_of(setting: str) -> object:
-            if (found := sections[section].get(setting)) is None:
-                return None
-            try:
-                return parse_value(KINDS[section], setting, found.text)
-            except ConfigError as exc:
-                raise ConfigError(f"{path}:{found.line}: {exc}") from None
-
-        if isinstance(values := value_of(name), tuple):
-            self.values = list(values)
-        self.is_reloaded = bool(value_of("reload_rules"))
+        self._section, self._name = section, name
+        self._written = sections[section].get(name, "")
+        self.place = place_in(str(path), section)
+        try:
+            values = parse_value(KINDS[section], name, self._written)
+        except ConfigError as exc:
+            raise ConfigError(f"{self.place}: {exc}") from None
+        assert isinstance(values, tuple)
+        self.values: list[str] | None = list(values) if name in sections[section] else None
 
     def text_with(self, values: Sequence[str]) -> str:
         """Return the file's text with other values. All other lines and all comments stay."""
-        assert self._found is not None
         lines = self._text.splitlines(keepends=True)
-        old = lines[self._found.line - 1]
-        comment = self._found.text.removeprefix(plain_value(self._found.text))
+        index = line_of(lines, self._section, self._name)
+        comment = self._written.removeprefix(plain_value(self._written))
         gap = " " if comment[:1].strip() else ""
         line = f"{self._name} = {', '.join(values)}{gap}{comment}"
-        lines[self._found.line - 1] = old.replace(old.strip(), line)
+        lines[index] = lines[index].replace(lines[index].strip(), line)
         return "".join(lines)
+
+
+def line_of(lines: Sequence[str], section: str, key: str) -> int:
+    """Return the index of a key's line in a valid ini file, which configparser does not keep."""
+
+    def has_key(index: int) -> bool:
+        return key in parse_ini("".join(lines[: index + 1]), "").get(section, ())
+
+    return bisect.bisect_left(range(len(lines)), True, key=has_key)
 
 
 def check_service(service: str) -> None:
@@ -106,7 +107,7 @@ def check_install_dir(folder: str) -> None:
         raise ConfigError(f"--install-dir {folder!r}: write an absolute path, as in /etc/libevrpc")
 
 
-def center_section(folder: str, register: Sequence[str], reloads: bool) -> str:
+def center_section(folder: str, register: Sequence[str]) -> str:
     """Return the settings of a center whose files will be in `folder`."""
     return (
         "[center]\n"
@@ -114,13 +115,11 @@ def center_section(folder: str, register: Sequence[str], reloads: bool) -> str:
         f"{_tls_lines(folder)}"
         "# Who may register which service, as SERVICE=IDENTITY. `*=` closes all other services.\n"
         f"register = {', '.join(register)}\n"
-        f"{_RELOAD_LINES * reloads}"
+        f"{_NO_RESTART}"
     )
 
 
-def server_section(
-    folder: str, target: str, callers: Sequence[str], admins: Sequence[str], reloads: bool
-) -> str:
+def server_section(folder: str, target: str, callers: Sequence[str], admins: Sequence[str]) -> str:
     """Return the settings of a server whose files will be in `folder`."""
     return (
         "[server]\n"
@@ -130,7 +129,7 @@ def server_section(
         f"allow = {ANY}={' '.join(callers) or ANY}\n"
         "# Who may drain this server and change its weight.\n"
         f"admins = {', '.join(admins)}".rstrip()
-        + f"\n{_RELOAD_LINES * reloads}\n"
+        + f"\n{_NO_RESTART}\n"
     )
 
 

@@ -50,11 +50,10 @@ Deserializer = Callable[[bytes], Any] | None
 _FIXED = ("direct", "list")
 _SAME_FOR_ALL = (*_FIXED, "dns", "lars")
 """Kinds of targets whose servers do not depend on the service."""
-_USUAL_BODY_BYTES_MAX = ClientSettings().body_bytes_max
 _reported_variables: set[str] = set()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ChannelSettings(ClientSettings):
     """The settings of a client, with the defaults that grpcio's programs rely on."""
 
@@ -68,7 +67,7 @@ class ChannelSettings(ClientSettings):
     unsent_bytes_max: int = rules.size(rules.FRAME_BYTES_MAX, "so do their requests")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class OneServerSettings(ChannelSettings):
     """Those of a channel to one address, which has no other server to try sooner."""
 
@@ -183,9 +182,7 @@ class ChannelClient(ClientBase):
         self._send_bytes_max = rules.FRAME_BYTES_MAX if send is None else send
         self._receive_bytes_max = receive
         body_bytes = min(max(receive, send or 0) + META_ROOM_BYTES, rules.FRAME_BYTES_MAX)
-        if body_bytes <= _USUAL_BODY_BYTES_MAX:
-            return {}
-        return {"body_bytes_max": body_bytes, "inflated_bytes_max": body_bytes}
+        return {"body_bytes_max": body_bytes} if body_bytes > rules.BODY_BYTES else {}
 
     def _require_local(self) -> None:
         hosts = [each.host for each in self.target.endpoints if each.host != "localhost"]

@@ -6,7 +6,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
-from libevrpc.config.rules import FRAME_BYTES_MAX, KIB, SPAN_MAX_S
+from libevrpc.config.rules import BODY_BYTES, FRAME_BYTES_MAX, KIB, SPAN_MAX_S
 from libevrpc.config.server_settings import WORKERS_MAX, ServerSettings
 from libevrpc.encoding.compress import compress_type_of
 from libevrpc.grpc.options import RECEIVE_BYTES_MAX, OptionReader, Options
@@ -78,8 +78,8 @@ def translate(
         on_loop,
     )
     settings: dict[str, Any] = dict(_DEFAULTS)
-    if (longest := max(receive or 0, send or 0)) > ServerSettings().body_bytes_max:
-        settings |= dict.fromkeys(("body_bytes_max", "unsent_bytes_max"), longest)
+    if (longest := max(receive or 0, send or 0)) > BODY_BYTES:
+        settings["body_bytes_max"] = longest
     settings["inflated_bytes_max"] = max(KIB, calls.receive_bytes_max)
     if pool is not None:
         # If the size is unknown, the pool's own queue must be where the calls wait.

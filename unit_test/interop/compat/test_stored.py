@@ -7,6 +7,7 @@ import queue
 import shutil
 import tempfile
 from collections.abc import Iterator
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,8 @@ from center.store import Store
 from libevrpc import HttpRegistry, RpcClient, RpcServer, testing
 from libevrpc.cli.keys.roster import read_roster
 from libevrpc.cli.main import main
+from libevrpc.config.kinds import KINDS
+from libevrpc.config.loading import load_settings
 from libevrpc.gen import internal_pb2
 from unit_test.interop.compat.write_stored import (
     CENTERS,
@@ -195,7 +198,7 @@ def test_a_saved_description_finds_no_change(
     assert '"services": ["Reports"], "findings": []' in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("folder", FOLDERS[4:])
+@pytest.mark.parametrize("folder", [*FOLDERS[4:], "stored_e5bba454"])
 def test_keygen_goes_on_with_its_roster_and_rules(folder: str, tmp_path: Path) -> None:
     keys = tmp_path / "keys"
     write_keys(keys)  # The sample has no keys and certificates, so these stand in for them.
@@ -203,6 +206,10 @@ def test_keygen_goes_on_with_its_roster_and_rules(folder: str, tmp_path: Path) -
     assert main(["keygen", "identity", str(keys / "bar"), "--serves", "Bar"]) == 0
     assert main(["keygen", "identity", str(keys / "ann"), "--admin"]) == 0
     assert main(["keygen", "cluster", str(keys), "--renew"]) == 0
+    assert main(["keygen", "upgrade", str(keys)]) == 0
+    for name, section in (("center-1", "center"), ("foo", "server"), ("shop", "client")):
+        settings = load_settings(KINDS[section], config=keys / name / "libevrpc.ini")
+        assert asdict(settings)["tls_key_file"] == f"/etc/libevrpc/{name}/tls.key"
     roster = read_roster(keys / "authority" / "roster.json")
     assert list(roster.current) == ["center-1", "center-2", "ops", "shop", "foo", "bar", "ann"]
     assert (roster.install_dir, roster.current["foo"].hosts) == ("/etc/libevrpc", ["foo.test"])

@@ -6,8 +6,9 @@ PYTHONPATH=tools python unit_test/interop/compat/write_stored.py FOLDER
 `stored_COMMIT/` by those of its commit (its checkout in `PYTHONPATH`); e0184ad had no steering, and
 34c4a97c no rounds and no patches. From 93a85fa3 on, a record that is copied while its center runs
 has format 3, and that of the stopped center in `other/` has format 2. From 29d18b33 on, there are
-a saved description and the folders of `keygen`, without keys and certificates. The addresses are
-part of what is stored; they are loopback addresses that no other test uses.
+a saved description and the folders of `keygen`, without keys and certificates. Of e5bba454, only
+these folders are kept. The addresses are part of what is stored; they are loopback addresses that
+no other test uses.
 """
 
 import contextlib

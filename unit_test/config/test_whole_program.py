@@ -1,6 +1,4 @@
-"""The setting `edition`, its table of rules, and the variables of a whole program."""
-
-from pathlib import Path
+"""The variables of a whole program, and the names that are no settings."""
 
 import pytest
 from launch.process import free_ports
@@ -8,12 +6,12 @@ from launch.process import free_ports
 from center.embed import CenterNode
 from libevrpc import ConfigError, RpcClient, RpcServer, testing
 from libevrpc.cli.main import main
+from libevrpc.config import loading
 from libevrpc.config.loading import warn_of_unknown_variables
 from libevrpc.settings import CenterSettings, ClientSettings, ServerSettings, load_settings
 from unit_test.support.pages import report
 from unit_test.support.rpc import WAIT_S
 
-ROOT = Path(__file__).resolve().parents[2]
 KINDS = [ServerSettings, ClientSettings]
 
 
@@ -26,22 +24,31 @@ def load(kind, environ=(), config=None, **arguments):
     return load_settings(kind, config=config, arguments=arguments, environ=dict(environ))
 
 
-# -- the table --------------------------------------------------------------------------------
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("name", ["edition", "even_keys"])
+def test_a_removed_setting_is_unknown_and_resembles_no_other(kind, name, tmp_path):
+    with pytest.raises(ConfigError, match=f"^argument '{name}': no such setting; known: "):
+        load(kind, **{name: "0.4"})
+    (path := tmp_path / "my.ini").write_text(f"[{kind.SECTION}]\n{name} = 0.4\n")
+    with pytest.raises(ConfigError, match=rf"my.ini \[\w+\]: unknown key '{name}'; known: "):
+        load(kind, config=path)
 
 
-# -- the setting ------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("text", ["0.4", " 0.4\r", '"0.4"', "'0.4' ", "", " ", '""'])
-def test_the_variable_may_have_spaces_and_quotes_or_be_empty(text):
-    assert load(ClientSettings, {"LIBEVRPC_EDITION": text}).edition == "0.4"
+@pytest.mark.parametrize(
+    "name", ["EDITION", "SERVER_EDITION", "COMPAT", "SERVER_RELOAD_RULES", "CENTER_ASSIGNMENT"]
+)
+def test_a_removed_variable_is_logged_and_resembles_no_other(name, caplog, monkeypatch):
+    monkeypatch.setattr(loading, "_warned", set())
+    assert load(ServerSettings, {f"LIBEVRPC_{name}": "0.4"}) == ServerSettings()
+    end = "is no setting and does nothing; config/*.ini list all settings"
+    assert caplog.messages == [f"environment variable LIBEVRPC_{name} {end}"]
 
 
 def test_the_variables_of_a_whole_program_are_known_and_suggested(caplog):
-    names = "LIBEVRPC_EDITION", "LIBEVRPC_CONFIG", "LIBEVRPC_EDITON"
-    warn_of_unknown_variables(dict.fromkeys(names, ""), {"server": ["edition"]})
+    names = "LIBEVRPC_TARGET", "LIBEVRPC_CONFIG", "LIBEVRPC_CONFG"
+    warn_of_unknown_variables(dict.fromkeys(names, ""), {"server": ["threads"]})
     (message,) = caplog.messages
-    assert "did you mean LIBEVRPC_EDITION" in message
+    assert "did you mean LIBEVRPC_CONFIG" in message
 
 
 # -- LIBEVRPC_CONFIG --------------------------------------------------------------------------
@@ -54,9 +61,9 @@ def named(tmp_path, monkeypatch):
 
 
 def test_the_variable_names_the_file_of_all_that_are_given_none(named, tmp_path, caplog):
-    named.write_text("[server]\nworkers = 3\nedition = 0.4\n[client]\ntimeout_s = 7\n")
+    named.write_text("[server]\nworkers = 3\n[client]\ntimeout_s = 7\n")
     assert load_settings(CenterSettings) == CenterSettings()
-    assert (RpcServer().settings.workers, RpcServer().settings.asyncio_reads) == (3, True)
+    assert RpcServer().settings.workers == 3
     assert RpcClient("127.0.0.1:1").settings.timeout_s == 7
     assert not caplog.records
     (own := tmp_path / "own.ini").write_text("[server]\nthreads = 1\n")
@@ -75,7 +82,7 @@ def test_a_wrong_file_is_an_error_that_names_the_variable(named):
     with pytest.raises(ConfigError, match=r"LIBEVRPC_CONFIG: .*program\.ini: cannot read"):
         RpcServer()
     named.write_text("[server]\nworkers = many\n")
-    with pytest.raises(ConfigError, match=r"LIBEVRPC_CONFIG: .*program\.ini:2: workers"):
+    with pytest.raises(ConfigError, match=r"LIBEVRPC_CONFIG: .*program\.ini \[server\]: workers"):
         RpcClient("127.0.0.1:1")
 
 
@@ -91,8 +98,7 @@ def test_a_command_reads_the_file_and_a_server_under_test_does_not(named, tmp_pa
 
 
 @pytest.mark.live
-def test_a_center_reads_only_its_own_section(named, tmp_path, monkeypatch):
-    monkeypatch.setenv("LIBEVRPC_EDITION", "0.4")
+def test_a_center_reads_only_its_own_section(named, tmp_path):
     sections = "[server]\nmonitor_pages = false\n[client]\nwire = mprpc\n[center]\nthreads = 1\n"
     named.write_text(sections)
     (centers := tmp_path / "list").write_text("1 127.0.0.1 {} {}\n".format(*free_ports(2)))
