@@ -38,7 +38,11 @@ def parse_ini(text: str, path: str) -> Sections:
     lines = map(str.strip, text.splitlines())  # An indented key must not continue a value.
     try:
         parser.read_file((line.lower() if line[:1] == "[" else line for line in lines), path)
-    except configparser.Error as exc:
-        right = "write a [section], and then each key = value once, on one line"
-        raise ConfigError(f"{' '.join(exc.message.split())}; {right}") from None
+    except (configparser.DuplicateSectionError, configparser.DuplicateOptionError) as exc:
+        raise ConfigError(f"{path}:{exc.lineno}: this section or key is there already") from None
+    except configparser.MissingSectionHeaderError as exc:
+        raise ConfigError(f"{path}:{exc.lineno}: the file must begin with a [section]") from None
+    except configparser.ParsingError as exc:
+        right = "a line reads [section] or key = value, and cannot continue on the next"
+        raise ConfigError(f"{path}:{exc.errors[0][0]}: {right}") from None
     return {section: dict(parser[section]) for section in parser.sections()}

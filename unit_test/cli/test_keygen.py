@@ -244,7 +244,7 @@ def test_a_damaged_file_gets_one_line_and_changes_nothing(cluster, refuse):
         (add, "authority/roster.json", roster.replace("8899", "0"), "is damaged"),
         (add, "authority/roster.json", roster.replace('"center"', '"retired"'), "needs centers"),
         (add, "center-2/libevrpc.ini", "", "has no section [center]"),
-        (add, "center-2/libevrpc.ini", "junk", "center-2/libevrpc.ini', line: 1"),
+        (add, "center-2/libevrpc.ini", "junk", "center-2/libevrpc.ini:1:"),
         (add, "center-2/libevrpc.ini", "[center]\nregister = a", "ini [center]: register"),
         (add, "center-2/libevrpc.ini", "[center]\nregister = 'a=b", "ini [center]: register"),
         (renew, "ops/tls.key", "", "ops/tls.key: not a key"),

@@ -56,21 +56,21 @@ def test_a_value_may_be_empty_and_hold_equals_signs() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "line"),
+    ("text", "complaint"),
     [
-        ("threads = 1\n", 1),
-        ("\n[server\n", 2),
-        ("[]\n", 1),
-        ("[server] allow = *=ada\n", 1),
-        ("[a]\n[b]\n[A]\n", 3),
-        ("[a]\nthreads\n", 2),
-        ("[a]\n= 1\n", 2),
-        ("[a]\nx = 1\nX = 2\n", 3),
-        ("[a]\nallow = A=a\n\tb\n", 3),
+        ("threads = 1\n", "1: the file must begin with"),
+        ("\n[server\n", "2: the file must begin with"),
+        ("[]\n", "1: the file must begin with"),
+        ("[server] allow = *=ada\n", "1: the file must begin with"),
+        ("[a]\n[b]\n[A]\n", "3: this section or key is there already"),
+        ("[a]\nx = 1\nX = 2\n", "3: this section or key is there already"),
+        ("[a]\nthreads\n", "2: a line reads"),
+        ("[a]\n= 1\n", "2: a line reads"),
+        ("[a]\nallow = A=a\n\tb\n", "3: .* cannot continue"),
     ],
 )
-def test_a_wrong_line_is_one_line_with_its_number(text: str, line: int) -> None:
-    with pytest.raises(ConfigError, match=rf"^.*'f.ini'.*line:? +{line}\b.*on one line$"):
+def test_a_wrong_line_is_an_error_with_its_number(text: str, complaint: str) -> None:
+    with pytest.raises(ConfigError, match=f"^f.ini:{complaint}"):
         parse_ini(text, "f.ini")
 
 
