@@ -461,5 +461,5 @@ def test_no_further_file_reads_bytecode() -> None:
         for _, module, _ in imports_of(path)
         if module in ("dis", "opcode")
     }
-    allowed = {"libevrpc/server/guesses/check_points.py", "libevrpc/server/services/handlers.py"}
+    allowed = {"libevrpc/server/services/handlers.py"}
     assert readers == allowed, "let the program declare what it means, or fail with a remedy"

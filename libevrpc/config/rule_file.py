@@ -3,7 +3,6 @@
 import dataclasses
 import logging
 import mmap
-import re
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -90,22 +89,20 @@ class RuleFile[Kind: Settings]:
         if not changed:
             return old
         try:
-            self._check_file(text, values, changed)
+            self._check_file(values, changed)
             self._check(new := dataclasses.replace(old, **changed))
         except ConfigError as exc:
             raise ConfigError(f"{place_in(self._path, old.SECTION)}: {exc}") from exc
         return new
 
-    def _check_file(self, text: str, values: dict[str, object], changed: Iterable[str]) -> None:
+    def _check_file(self, values: dict[str, object], changed: Iterable[str]) -> None:
         """Raise ConfigError if the file may be half written, or is meant for the next start."""
-        old, unended_line = self._applied, re.split(r"[\r\n]", text)[-1].strip().lower()
+        old = self._applied
         require(bool(values), "the section is missing or empty")
         for name in changed:
             if name in ACCESS_SETTINGS and not values.get(name):
                 cause = f"it has no rule in {name}, which would admit everyone"
                 raise ConfigError(f"{cause}; if you mean that, write {name} = *=*")
-            if unended_line.startswith(name):  # A part of a line may admit more than the whole.
-                raise ConfigError(f"{name} may be cut off; end its line with a line break")
         for name in (each for each in _OF_IDENTITIES if each in values):
             # Rules for identities that nobody has yet would shut out every caller.
             is_same = is_overridden(old, name) or values[name] == getattr(old, name)

@@ -528,8 +528,8 @@ def test_an_upgrade_gives_the_files_of_a_new_folder_and_may_be_repeated(cluster,
 
 def test_an_upgrade_keeps_all_that_a_user_has_written(keygen):
     text = (
-        "\ufeff# für uns\r\n[Server]\r\n{0}Edition: 0.4 ; why\r\n{1}allow = *=ada\r\n"
-        "[client]\r\n{0}even_keys = true\r\n[center]\n{0}assignment = ring\n{0}reload_rules = no"
+        "\ufeff# für uns\r\n[Server]\r\nworkers: 4 ; why\r\n{1}allow = *=ada\r\n"
+        "[client]\r\ntimeout_s = 1\r\n[center]\n{0}Reload_Rules = no"
     )
     Path("own.ini").write_text(text.format("", "reload_rules = true\r\n"), "utf-8", newline="")
     Path("own.ini").chmod(0o640)
@@ -537,8 +537,8 @@ def test_an_upgrade_keeps_all_that_a_user_has_written(keygen):
     notes = keygen("upgrade .")["notes"]
     assert Path("own.ini").read_bytes().decode() == text.format("# No longer a setting: ", "")
     assert stat.S_IMODE(os.stat("own.ini").st_mode) == 0o640
-    assert len(notes) == 4
-    assert notes[0].startswith("libevrpc.ini [server]: `Edition: 0.4 ; why` is now a comment")
+    assert len(notes) == 1
+    assert notes[0].startswith("libevrpc.ini [center]: `Reload_Rules = no` is now a comment")
 
 
 def test_an_upgrade_that_meets_a_mistake_changes_nothing(cluster, refuse):

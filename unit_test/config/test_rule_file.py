@@ -62,6 +62,13 @@ def test_only_a_file_that_has_stayed_the_same_is_taken():
     assert watched.poll(3) == [(("*=*", "Vault=ada"), ("bob",))]
 
 
+def test_the_last_line_needs_no_line_break(tmp_path):
+    write("allow = *=ada bob")
+    watched = Watched()
+    (tmp_path / "own.ini").write_text("[server]\nallow = *=ada")
+    assert watched.poll() == [(("*=ada",), ())]
+
+
 def test_the_first_part_of_a_damaged_file_is_not_taken():
     write("allow = *=ada")
     watched = Watched()
@@ -76,7 +83,6 @@ def test_the_first_part_of_a_damaged_file_is_not_taken():
     [
         (b"", "own.ini [server]: the section is missing or empty"),
         (b"[server]\nadmins = bob\n", "write allow = *=*"),
-        (b"[server]\nallow = *=*", "end its line with a line break"),
         (b"[server]\ntls_ca_file = ca\nallow = *=bob\n", "tls_ca_file has changed too"),
         (b"[server]\nallow =\n", "write allow = *=*"),
         (b"[server]\nalow = *=bob\n", "own.ini [server]: unknown key 'alow'"),

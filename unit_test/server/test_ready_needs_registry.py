@@ -164,7 +164,9 @@ def test_another_registry_that_is_down_confirms_nothing(serve, caplog, target):
 
 def test_the_setting_needs_a_registry(tmp_path):
     (path := tmp_path / "server.ini").write_text("[server]\nready_needs_registry = true\n")
-    with pytest.raises(ConfigError, match=r"server\.ini:2: ready_needs_registry .* set registry"):
+    with pytest.raises(
+        ConfigError, match=r"server\.ini \[server\]: ready_needs_registry .* set registry"
+    ):
         RpcServer(config=path)
 
 

@@ -8,15 +8,13 @@ from pathlib import Path
 from libevrpc.cli.keys.changes import LOCK, Changes, locked
 from libevrpc.cli.keys.ini import INI, line_of
 from libevrpc.cli.keys.roster import AUTHORITY
-from libevrpc.config.inifile import Sections, parse_ini, read_ini
+from libevrpc.config.inifile import parse_ini, read_ini
 from libevrpc.config.loading import place_in, values_in
 from libevrpc.config.textfile import cannot_read, decode_text
 from libevrpc.errors import ConfigError
 
-_WRITTEN = "reload_rules = true"
-"""The line of the stored format of 0.5.0 that this release refuses."""
-_FORMER_KEYS = ("reload_rules", "edition", "even_keys", "assignment")
-"""What such a file may hold. Any other unknown key stays an error: it may be a misspelt `allow`."""
+_FORMER_KEY = "reload_rules"
+"""The key of the stored format of 0.5.0 that this release refuses."""
 
 
 def upgrade(path: Path) -> Changes:
@@ -39,13 +37,9 @@ def upgrade(path: Path) -> Changes:
 def needs_upgrade(file: Path) -> bool:
     """Return True if an ini file can be read, and `upgrade` would change it."""
     try:
-        return bool(_former_keys(read_ini(file)))
+        return any(_FORMER_KEY in keys for keys in read_ini(file).values())
     except ConfigError:
         return False
-
-
-def _former_keys(sections: Sections) -> list[tuple[str, str]]:
-    return [(name, key) for name, keys in sections.items() for key in keys if key in _FORMER_KEYS]
 
 
 def _files_in(path: Path) -> list[Path]:
@@ -59,20 +53,20 @@ def _files_in(path: Path) -> list[Path]:
 
 
 def _plan(file: Path, changes: Changes) -> None:
-    """Drop the line that `keygen` wrote, and turn a user's former settings into comments."""
+    """Drop the line that `keygen` wrote, or turn it into a comment if a user has edited it."""
     data = file.read_bytes()
     text = decode_text(data, str(file))
     lines = text.splitlines(keepends=True)
-    former = _former_keys(parse_ini(text, str(file)))
-    for section, key in former:
-        index = line_of(lines, section, key)
-        if (line := lines[index].strip()) == _WRITTEN:
+    former = [name for name, keys in parse_ini(text, str(file)).items() if _FORMER_KEY in keys]
+    for section in former:
+        index = line_of(lines, section, _FORMER_KEY)
+        if (line := lines[index].strip()) == f"{_FORMER_KEY} = true":
             del lines[index]
         else:
             lines[index] = f"# No longer a setting: {lines[index].lstrip()}"
             place = place_in(str(file), section)
-            changes.notes.append(f"{place}: `{line}` is now a comment; see {key} in the changelog")
+            changes.notes.append(f"{place}: `{line}` is now a comment; changed rules always apply")
     text = "".join(lines)
-    values_in(parse_ini(text, str(file)), str(file))
+    values_in(parse_ini(text, str(file)), str(file))  # An unknown key may be a misspelt `allow`.
     if former:
         changes.put(file, text.encode("utf-8-sig" if data.startswith(codecs.BOM_UTF8) else "utf-8"))
