@@ -7,6 +7,7 @@ from copy import copy
 from typing import Any, Literal, cast
 
 from libevrpc.balancing.tags import GRANT
+from libevrpc.call.nested import Hop
 from libevrpc.call.service import declarations_of, mark_of
 from libevrpc.channel.channel import Channel
 from libevrpc.client.attempts import no_server_error, reporting_time_s
@@ -97,7 +98,8 @@ class Broadcast:
             raise UsageError(f"mode={mode!r}: must be one of {', '.join(map(repr, _MODES))}")
         self._options = options
         self._payload = payload
-        self._deadline_s = monotonic_s() + options.timeout_s
+        self._started_s = monotonic_s()
+        self._deadline_s = self._started_s + options.timeout_s
         self._first_error_ends = mode == "first_error"
         self._lock = threading.Lock()
         self._waiting: deque[Endpoint] = deque()
@@ -143,7 +145,11 @@ class Broadcast:
         in_time = answered.wait(max(0.0, until_s - monotonic_s()))
         router.forget_callback(answered.set)
         if not in_time:
-            raise router.registry_error() or no_server_error(self._options)
+            # Other calls may have the same error. The hop tells a server whose call has failed.
+            error = copy(router.registry_error() or no_server_error(self._options))
+            spec = self._options.spec
+            error._hop_ = Hop(spec.service, spec.method, "", self._started_s)
+            raise error
 
     def _start_calls(self) -> None:
         """Call as many servers as may be called at the same time. Any thread."""
