@@ -6,7 +6,7 @@ NAME_KEY = DECLARED_FIELD
 FIELDS_KEY = "error-fields"
 """The keys in `RpcError.details`. The fields are a JSON object in ASCII, as gRPC's trailers are."""
 STATE_KEY = "error-state"
-"""Has an `ErrorState` where the fields do not suffice. Peers of 0.2.0 neither send nor read it."""
+"""Has an `ErrorState` where the fields do not suffice."""
 MEMBERS_KEY = "error-members"
 """Has the note (libevrpc.encoding.typed.models.mark) that names members of unions in the fields."""
 BASES_KEY = "error-bases"

@@ -66,7 +66,7 @@ class Wording:
         self.summary = listed if unworded and (self._is_record or not is_whole) else self.message
 
     def scalar_args(self, has_parameters: bool) -> list[Any] | None:
-        """Return the `args` for the JSON of the fields, which are all that 0.2.0 reads."""
+        """Return the `args` for the JSON of the fields, which callers without a proxy can read."""
         if self.args is None or (self._is_record and has_parameters and not self._passes):
             return None
         if all(map(is_scalar, self.args)):

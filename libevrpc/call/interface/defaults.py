@@ -92,7 +92,7 @@ def _has_hidden(plain: Plain) -> bool:
 def masked(own: Plain, other: Plain) -> Plain:
     """Return a part of an interface with `HIDDEN` wherever another version has it.
 
-    Release 0.4.0 describes the hidden values, and the report of a comparison must not show them.
+    A saved description may have the hidden values, and a comparison must not show them.
     """
     if other == HIDDEN:
         return HIDDEN
@@ -123,7 +123,7 @@ def concealed(plain: Plain) -> Plain:
     """
     if isinstance(plain, dict) and isinstance(fields := plain.get(FIELDS_KEY), dict):
         return {FIELDS_KEY: {name: concealed(each) for name, each in fields.items()}}
-    if _has_hidden(plain):  # Its digest would differ from that of release 0.4.0.
+    if _has_hidden(plain):  # A saved description may have the digest of the hidden value.
         return HIDDEN
     return f"<private {digest_of(json.dumps(plain).encode())}>"
 

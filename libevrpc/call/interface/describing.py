@@ -343,6 +343,7 @@ def _field(record: Record, field: records.Field, found: Type, has_unfit_default:
     if is_omitted or default is UNSET or has_unfit_default or field.has_exclusion_rule:
         left_out_of = _BOTH
     elif field.is_excluded or (is_model(record.kind) and not field.may_vary):
+        # A proxy sends a model's default, but its field counts as set if the server has another.
         left_out_of = ("requests",)
     reads = tuple(".".join(map(str, path)) for path in field.read_paths)
     return Field(

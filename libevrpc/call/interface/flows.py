@@ -170,7 +170,7 @@ class Flow:
     def _sent_tags(self, member: Type, is_in_union: bool) -> dict[str, set[str]]:
         own = {}
         for key, field in sent_fields(plain_class(self._sender, member), self._position).items():
-            # A model sends a tag that was not set only if its own union needs that tag.
+            # A dict in place of a model has a tag with a default only if a union needs that tag.
             if self._position not in field.left_out_of or (is_in_union and _is_added_tag(field)):
                 own[key] = _texts_of(self._sender, field)
         return own

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET
 
 FORMAT: Final = 2
-"""It adds declared keys. Services without one are written in format 1, which 0.4.0 reads."""
+"""It adds declared keys. Services without one are written in format 1."""
 Position = Literal["requests", "results"]
 FACTORY: Final = "<factory>"
 UNSTATED: Final = "<...>"

@@ -11,7 +11,7 @@ fails for arrays. It also reports differences that are none:
 - Floats differ by rounding (rounding.py).
 - A field that was assigned has not been validated, and may get the usual clean-ups only now.
 
-The list of those clean-ups is closed: released programs rely on it, but it is a guess.
+The list of those clean-ups is closed, because each of them is a guess at what a validator means.
 """
 
 import enum

@@ -225,6 +225,18 @@ def test_the_implementation_of_a_declaration_counts(body: str, problem: str) -> 
     assert problem in finding.problem
 
 
+def test_a_changed_default_of_a_model_in_an_argument_breaks() -> None:
+    [finding] = findings_of("""
+        class Money(BaseModel): currency: str = <<'JPY' ~ 'USD'>>
+        @service
+        class Shop:
+            def pay(self, money: Money) -> None: ...
+    """)
+    assert finding.verdict.value == "breaks"
+    assert "old clients may leave out their default" in finding.problem
+    assert "then counts as set" in finding.remedy
+
+
 def test_a_type_that_only_pydantic_finds_never_passes() -> None:
     module, _ = modules_of("""
         def make():

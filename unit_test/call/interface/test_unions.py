@@ -116,7 +116,7 @@ FILLS += "\n    def _fill(cls, data): return {'y': 0} | data"
             "<<A ~ Annotated[A | B, Field(discriminator='kind')]>>",
             "kind: Literal['a'] = 'a'",
             "kind: Literal['b'] = 'b'; y: int",
-            "A()",
+            "{}",
         ),
     ],
 )

@@ -118,7 +118,7 @@ class Policy:
         """
         for field in unsent if _is_instance_of_model(model) else ():
             is_sent = field.name in model.model_fields_set or field.may_vary or field.is_tag
-            if not (is_sent or field.is_excluded or field.default is None):
+            if not (is_sent or field.required or field.is_excluded or field.default is None):
                 raise UnmarkedError(
                     f"{type(model).__name__}.{field.name} is not set, and the server might give it"
                     f" another default; set the field, or {advice}"

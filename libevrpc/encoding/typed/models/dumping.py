@@ -17,7 +17,7 @@ from libevrpc.encoding.hints import marks_of
 from libevrpc.encoding.typed.comparison import Comparison
 from libevrpc.encoding.typed.models.additions import Additions, parts_of
 from libevrpc.encoding.typed.models.defaults import Policy
-from libevrpc.encoding.typed.models.instances import Faults, Subclasses, has_faults
+from libevrpc.encoding.typed.models.instances import Subclasses, has_faults
 from libevrpc.encoding.typed.models.schemas import Schema, column_reader, quick_json
 from libevrpc.encoding.typed.models.subclasses import overridden_fields
 from libevrpc.encoding.typed.other_types import Plain, Value, is_model
@@ -28,25 +28,20 @@ NOT_DUMPED: Final = object()
 """In place of a dump that may not arrive as the value that it was made of."""
 
 
-def dumped(value: Value, schema: Schema, policy: Policy, *, reads_whole: bool = False) -> Plain:
-    """Return a value in JSON's types if the schema reads that back unchanged; else NOT_DUMPED.
-
-    Args:
-        reads_whole: read the whole value back, even if single fields would do.
-    """
+def dumped(value: Value, schema: Schema, policy: Policy) -> Plain:
+    """Return a value in JSON's types if the schema reads that back unchanged; else NOT_DUMPED."""
     # Text carries no marks, so it must have all fields.
     if schema.has_models_as_text or not (schema.is_reversible or _can_compare(schema)):
         return NOT_DUMPED
     subclasses: Subclasses = set()
     try:
-        if has_faults(value, schema.place, Faults.OF_COMPARED_DUMP, subclasses):
+        if has_faults(value, schema.place, subclasses, is_argument=True):
             return NOT_DUMPED
         if subclasses and not _stand_for_bases(subclasses, schema):
             return NOT_DUMPED
         plain = schema.dump_strictly(value, exclude_unset=True)
         additions = Additions(value, plain, schema, policy, dict(subclasses))
-        reads_whole = reads_whole or additions.needs_whole_reading
-        if reads_whole or not _are_read_back(additions, schema):
+        if additions.needs_whole_reading or not _are_read_back(additions, schema):
             additions.add_constants()
             if not _is_read_back(value, plain, schema):
                 return NOT_DUMPED

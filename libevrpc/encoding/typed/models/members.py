@@ -9,7 +9,7 @@ A value that is no map with keys is named in the nearest map around it, with its
 `date@["days", 0]`. A path that ends with `null` names a key of that map.
 
 A proxy builds the named members first, and then validates the objects around them, as the handler
-has. Clients of 0.4.0 and calls by name keep the last value of a key, and so skip the marks.
+has. Calls by name keep the last value of a key, and so skip the marks.
 
 The server tries that too. If it gives another value, the reply gets an entry that begins with `!`,
 for which only a proxy fails the call. A reply without any map cannot say that, and is not sent.
