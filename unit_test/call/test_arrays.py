@@ -84,14 +84,16 @@ def test_both_ends_together_hold_one_copy_of_a_borrowed_argument(world, site, ar
 
 
 @pytest.mark.parametrize("wire", ["prpc"])
-def test_an_array_may_change_after_its_call_has_timed_out(world, site, arrays):
+@pytest.mark.parametrize("eager", [False, True])
+def test_an_array_may_change_after_its_call_has_timed_out(world, site, arrays, eager):
     world.link(site.served.address).bytes_per_s = MIB
-    array = ones()
+    array, client = ones(), site.client(eager_requests=eager)
     with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
-        site.client().proxy(Arrays, timeout_s=0.5, borrow_arrays=True).total(array)
+        client.proxy(Arrays, timeout_s=0.5, borrow_arrays=True).total(array)
     array[:] = 0
     world.advance(3)
-    assert arrays.sums == [len(array)]
+    # An eager client sends it in fragments, and drops the rest of them.
+    assert arrays.sums == ([] if eager else [len(array)])
 
 
 @pytest.mark.slow

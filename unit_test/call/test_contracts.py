@@ -485,21 +485,22 @@ def test_an_exception_shows_no_field_of_a_model_that_is_not_sent(hint):
 
 def test_a_result_with_an_iterable_value_may_change_after_its_check():
     subnet = dataclasses.make_dataclass("Subnet", [("id", int), ("network", IPv4Network)])
-    seen = []
 
     def commit(call):
         yield
-        seen[0].id = 7
+        call.response.id = 7
 
-    kind = echo_service({"add": subnet}, seen=seen)
+    kind = echo_service({"add": subnet})
     with testing.serve(kind(), interceptors=[commit]) as served:
         assert served.client.proxy(kind).add(subnet(0, IPv4Network("127.0.0.0/8"))).id == 7
 
 
-def test_the_switch_makes_a_missing_field_of_a_converted_result_zero(monkeypatch):
-    monkeypatch.setenv("LIBEVRPC_COMPAT", "0.1")
-    with testing.serve(echo_service({"any": Any})()) as served:
-        assert served.client.call("Echoes.any", {}, result=Line) == Line("")
+def test_a_missing_field_of_a_converted_result_is_refused():
+    with (
+        testing.serve(echo_service({"any": Any})()) as served,
+        pytest.raises(RpcError, match="missing"),
+    ):
+        served.client.call("Echoes.any", {}, result=Line)
 
 
 def test_a_field_without_an_annotation_keeps_its_type():

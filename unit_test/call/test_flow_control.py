@@ -321,13 +321,19 @@ def test_send_waits_for_the_acceptance_unless_it_is_eager(world, site, handler, 
 
 
 @pytest.mark.parametrize("wire", ["prpc"])
-def test_the_first_send_raises_the_refusal_of_its_call(world, site, handler):
+@pytest.mark.parametrize("eager", [False, True])
+def test_the_first_send_raises_the_refusal_of_its_call_unless_it_is_eager(
+    world, site, handler, eager
+):
     world.link(site.served.address).delay_s = 0.25
-    stub = site.client(retries_max=0).stub(KINDS)
+    stub = site.client(retries_max=0, eager_requests=eager).stub(KINDS)
     stub.One(message())
     site.served.faults.refuse(times=1)
-    with stub.Both() as call, pytest.raises(RpcError, match="RESOURCE_EXHAUSTED|UNAVAILABLE"):
-        call.send(message(b"a"))
+    with stub.Both() as call:
+        if eager:
+            call.send(message(b"a"))
+        with pytest.raises(RpcError, match="RESOURCE_EXHAUSTED|UNAVAILABLE"):
+            list(call) if eager else call.send(message(b"a"))
 
 
 @pytest.mark.slow

@@ -312,7 +312,7 @@ def test_a_connection_being_made_counts_though_its_call_is_over(line: Line) -> N
                 assert (failure.errno, failure.sent) == (Errno.TIMED_OUT, False)
                 assert "cannot connect: deadline reached while connecting" in failure.text
                 wait_until(lambda: being_made(connection) == len(connection.exchanges))
-        failure = run(connection, 0.01).failure
+        failure = started(connection)[0].failure  # A future does not wait for a place.
         assert failure is not None
         assert failure.errno == Errno.LIMIT
         line.close()

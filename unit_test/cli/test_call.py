@@ -215,7 +215,7 @@ def test_metadata_reaches_the_handler(run: Any, serving: Any) -> None:
 
 def test_results_that_json_lacks_are_printed_as_text(run: Any, serving: Any) -> None:
     class Odd:
-        def bytes(self) -> bytes:
+        def data(self) -> bytes:
             return b"\x00\xff"
 
         def keys(self) -> dict[Any, Any]:
@@ -225,7 +225,7 @@ def test_results_that_json_lacks_are_printed_as_text(run: Any, serving: Any) -> 
             return "\ud800"
 
     serving.server.add_object(Odd())
-    assert run("call", serving.address, "Odd.bytes").json == "AP8="
+    assert run("call", serving.address, "Odd.data").json == "AP8="
     assert run("call", serving.address, "Odd.keys").json == {"aw==": [1, {"2": None}], "s": True}
     assert run("call", serving.address, "Odd.surrogate").status == 1
 

@@ -151,5 +151,6 @@ def test_no_reply_is_lost_doubled_or_given_to_another_call() -> None:
     assert counts["lost"] == 0
     assert counts["ok"] > 100
     assert counts["called_back"] == counts["futures"]
-    ends = {"ok", "CANCELLED", "DEADLINE_EXCEEDED", "UNAVAILABLE"}
+    # A server that has stalled may refuse the calls that it cannot answer in time.
+    ends = {"ok", "CANCELLED", "DEADLINE_EXCEEDED", "UNAVAILABLE", "RESOURCE_EXHAUSTED"}
     assert sum(counts[each] for each in ends) == counts["calls"]

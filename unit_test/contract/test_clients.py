@@ -75,7 +75,7 @@ def in_styles(styles, services=SERVICES):
 
 
 @pytest.mark.parametrize(("protocol", "kind"), SERVICES)
-def test_a_call_beyond_the_limit_waits_for_a_place_in_edition_0_4(site, protocol, kind):
+def test_a_call_beyond_the_limit_waits_for_a_place(site, protocol, kind):
     def call(text, **options):
         if kind == "object":
             return client.call("Values.Worker", text, **options)

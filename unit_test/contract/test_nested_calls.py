@@ -249,8 +249,7 @@ def error_of(way, **options):
 def test_an_error_names_the_nested_call_that_has_failed(way, backend):
     way.behave(lambda *_: backend.client.call("Backend.missing"))
     error = error_of(way)
-    hides = way.site.server.settings.edition == "0.4"
-    assert error.code is (StatusCode.INTERNAL if hides else StatusCode.UNIMPLEMENTED)
+    assert error.code is StatusCode.INTERNAL
     assert (error.origin, "has no method" in error.text) == ("Backend.missing", True)
     assert not [key for key in error.details if "origin" in key]
     way.behave(lambda *_: 1 / 0)

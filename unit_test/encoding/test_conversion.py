@@ -2,6 +2,7 @@
 
 import enum
 import sys
+import typing
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime
@@ -34,7 +35,7 @@ class Outer:
     Pair: tuple[float, float] = (0.5, 0.5)
     Perhaps: Inner | None = None
     Raw: bytes = b""
-    Any: Any = None
+    Any: typing.Any = None  # Within this class, the plain name is the default.
     Flag: bool = True
 
 

@@ -27,7 +27,7 @@ from libevrpc.encoding.typed import codec, plans
 from libevrpc.encoding.typed.codec import Codec
 from libevrpc.encoding.typed.models import fields
 from unit_test.support.codecs import BOTH, failing, never_dump, one, passed, shown
-from unit_test.support.models import model_kind, state_of
+from unit_test.support.models import model_kind, state_of, without_excluded
 from unit_test.support.typed import TYPES, Card, Cash, Line, Link, Part, exactly
 
 
@@ -169,9 +169,9 @@ def test_a_dump_arrives_as_the_fields_would(seeds, monkeypatch):
     for rng in map(random.Random, seeds):
         hint, make = model_kind(rng, 1)
         cases += [(hint, make(rng)) for _ in range(3)]
-    by_dump = [state_of(passed(*each)) for each in cases]
+    by_dump = [without_excluded(state_of(passed(*each))) for each in cases]
     never_dump(monkeypatch)
-    assert [state_of(passed(*each)) for each in cases] == by_dump
+    assert [without_excluded(state_of(passed(*each))) for each in cases] == by_dump
 
 
 class Item(BaseModel):
@@ -222,7 +222,9 @@ def test_an_everyday_order_is_dumped_and_validated_once_on_each_side(kind, by_fi
 @pytest.mark.parametrize("more", [{"key": "a"}, {"note": "a"}, {"note": ""}])
 def test_a_field_that_needs_writing_leaves_the_others_to_pydantic(more, by_fields):
     order = Order(email="a", items=[Item()] * 3, **more)
-    assert state_of(passed(Order, order)) == state_of(order)
+    expected = order.model_copy(update={"note": ""})
+    expected.model_fields_set.remove("note")  # It is excluded.
+    assert state_of(passed(Order, order)) == state_of(expected)
     assert by_fields == [Order]
 
 
@@ -236,16 +238,16 @@ def test_what_a_dump_would_lose_arrives():
 
 
 @pytest.mark.parametrize(
-    ("options", "hint_around", "around"),
+    ("hint_around", "around"),
     [
-        ({"exclude": True}, lambda model: model, lambda value: value),
-        ({}, lambda model: OrderedDict[str, model], lambda value: OrderedDict(a=value)),
-        ({}, lambda model: Json[model], lambda value: "{}"),
+        (lambda model: model, lambda value: value),
+        (lambda model: OrderedDict[str, model], lambda value: OrderedDict(a=value)),
+        (lambda model: Json[model], lambda value: "{}"),
     ],
 )
-def test_the_receivers_factory_does_not_replace_the_senders(options, hint_around, around):
+def test_the_receivers_factory_does_not_replace_the_senders(hint_around, around):
     where = ["client"]
-    inner = one(str, Field(default_factory=lambda: where[0], **options))
+    inner = one(str, Field(default_factory=lambda: where[0]))
     outer = one(hint_around(inner))
     message = Codec(outer).encode(value := outer(x=around(inner())))
     where[0] = "server"

@@ -14,8 +14,8 @@ import pytest
 from libevrpc.config.base import Settings, rules_of
 from tools.checks.api import ENTRY, MODULES, PAGES
 
-SERVER = 'edition="0.4", drain_s=3, workers=2, registry=["a", "b"], tls=True, config=path'
-CLIENT = 'edition="0.4", timeout_s=3, wire="grpc", balancer=libevrpc.Balancer, token_file=path'
+SERVER = 'security="none", drain_s=3, workers=2, registry=["a", "b"], tls=True, config=path'
+CLIENT = 'wire="grpc", timeout_s=3, balancer=libevrpc.Balancer, token_file=path'
 ENTRY_POINTS = {
     "libevrpc.RpcServer(": SERVER,
     "libevrpc.grpc.server(": SERVER,
@@ -52,9 +52,9 @@ from pathlib import Path
 from typing import Final
 
 path = Path("a")
-EDITION: Final = "0.4"
+CODEC: Final = "json"
 fixture: libevrpc.pytest_plugin.Serve = libevrpc.testing.serve
-client = libevrpc.RpcClient(edition=EDITION, wire=libevrpc.RpcClient().settings.wire)
+client = libevrpc.RpcClient(codec=CODEC, wire=libevrpc.RpcClient().settings.wire)
 libevrpc.RpcClient(wire="gprc")  # wrong
 libevrpc.RpcClient(balancer="roundrobin")  # wrong
 client.refined  # wrong

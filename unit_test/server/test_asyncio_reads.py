@@ -470,7 +470,7 @@ def test_the_main_thread_makes_no_turn_that_a_signal_handler_could_interrupt(
     assert caplog.text.count("asyncio_reads has no effect, because the handler of SIGUSR2") == 1
 
 
-def test_a_program_that_has_only_set_the_edition_is_not_warned_of_a_signal(caplog):
+def test_a_program_with_the_default_settings_is_not_warned_of_a_signal(caplog):
     async def call_often():
         server = RpcServer("127.0.0.1:0")
         server.add_object(Service())

@@ -67,6 +67,10 @@ def test_a_method_that_is_switched_off_stays_so_in_a_subclass(answer):
         answer(type("Subclass", (switched_off,), {})())
 
 
+def test_the_name_in_the_proto_wins_in_one_class(answer):
+    assert answer(subclass(service_base(ECHO), Echo=Guarded.Echo)) == "guard"
+
+
 def test_the_name_in_the_proto_wins_in_a_mapping(answer):
     assert answer({"echo": shown, "Echo": Guarded().Echo}) == "guard"
 
@@ -232,6 +236,24 @@ def test_only_methods_are_served_and_the_rest_is_logged(rpc_serve, caplog):
     for name in ("refund", "db", "bound", "prepared", "model"):
         assert client.future(f"Orders.{name}").exception().code is StatusCode.UNIMPLEMENTED
     assert "Orders: skipped bound, db, prepared, refund" in caplog.text
+
+
+def test_a_private_method_is_not_served_through_an_attribute(rpc_serve):
+    class Prices:
+        def __init__(self):
+            self.cached = functools.lru_cache(self._price)
+            self.fixed = functools.partial(self._price)
+            self.wrapped = lambda: self._price()
+            self.alias = self._price
+
+        def _price(self):
+            return 3
+
+        def ping(self): ...
+
+    client = rpc_serve(prices := Prices()).client
+    codes = {client.future(f"Prices.{name}").exception().code for name in vars(prices)}
+    assert codes == {StatusCode.UNIMPLEMENTED}
 
 
 def test_an_injected_function_is_served_only_by_name(serving, caplog):

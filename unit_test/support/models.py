@@ -170,3 +170,18 @@ def state_of(value, ignored=()):
     if isinstance(value, list | tuple):
         return type(value), [state_of(each, ignored) for each in value]
     return type(value), value.isoformat() if isinstance(value, datetime) else value
+
+
+def without_excluded(value):
+    """Return `state_of` a value, without the fields that stay with the caller."""
+    match value:
+        case (type() as kind, dict(parts), set(names), extra):
+            own = kind.model_fields
+            kept = {name for name in own if own[name].exclude and not own[name].is_required()}
+            parts = {name: each for name, each in parts.items() if name not in kept}
+            return kind, without_excluded(parts), names - kept, extra
+        case dict():
+            return {key: without_excluded(each) for key, each in value.items()}
+        case list() | tuple():
+            return list(map(without_excluded, value))
+    return value

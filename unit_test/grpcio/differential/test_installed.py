@@ -1,4 +1,4 @@
-"""After `install`: the phrases of errors, `localhost`, and the stop of edition 0.4."""
+"""After `install`: the phrases of errors, `localhost`, and the stop."""
 
 import asyncio
 import contextlib
@@ -32,9 +32,8 @@ kinds = pytest.mark.parametrize("kind", KINDS)
 
 
 @pytest.fixture(params=["grpcio", "installed"])
-def library(request, installed, monkeypatch):  # noqa: F811
+def library(request, installed):  # noqa: F811
     """Run a test on grpcio too, which shows that it claims nothing of our own."""
-    monkeypatch.setenv("LIBEVRPC_EDITION", "0.4")
     return grpc if request.param == "grpcio" else installed
 
 
@@ -324,11 +323,9 @@ def test_an_async_handler_cleans_up_after_the_stop(site, blocked):
     assert blocked.ended.wait(WAIT_S)
 
 
-@pytest.mark.parametrize(("is_installed", "edition"), [(True, "0.3"), (False, "0.4")])
-def test_any_other_stop_waits(installed, blocked, monkeypatch, is_installed, edition):  # noqa: F811
-    monkeypatch.setenv("LIBEVRPC_EDITION", edition)
+def test_the_stop_of_a_server_that_is_not_installed_waits(blocked):
     wait = handler("unary_unary", blocked)
-    with serving(installed if is_installed else libevrpc.grpc, M=wait) as site:
+    with serving(libevrpc.grpc, M=wait) as site:
         call = site.begin()
         assert blocked.begun.wait(WAIT_S)
         with once_inside("WorkerPool.stop", blocked.may_end.set):

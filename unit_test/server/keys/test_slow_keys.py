@@ -137,7 +137,7 @@ def test_one_way_calls_wait_in_a_line_and_run_once(world, start):
 
 @pytest.mark.slow
 def test_calls_that_expire_for_a_slow_key_cost_other_keys_no_call(world, start):
-    site = start(asyncio_reads=False)
+    site = start()
     site.begin("slow", 0, 20)
     for _ in range(60):
         for _ in range(3):

@@ -5,8 +5,8 @@ and default settings. But only one of its threads runs at a time, computing take
 clock jumps when all threads wait. So the test can assert exact times, and waits cost nothing.
 
 Other processes and libraries that wait in C (grpcio, ZeroMQ, uvloop, `ssl.SSLSocket`) cannot take
-part. Loops are never handed over to workers. Threads are never preempted; for that, see
-unit_test/races.
+part. Loops are never handed over to workers or to asyncio. Threads are never preempted; for that,
+see unit_test/races.
 """
 
 import contextlib
@@ -20,6 +20,7 @@ from collections.abc import Iterator
 import pytest
 
 from libevrpc.clock import monotonic_s
+from libevrpc.server.executors.executors import Executors
 from libevrpc.server.executors.workers import WorkerPool
 from unit_test.support.virtual import waits
 from unit_test.support.virtual.network import Link, Network
@@ -137,6 +138,7 @@ def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
         network.install(monkeypatch)
         _seed_all_generators(monkeypatch, stack, request.config.getoption("virtual_seed"))
         monkeypatch.setattr(WorkerPool, "can_run_loop", lambda *_: False)
+        monkeypatch.setattr(Executors, "_offer_to_asyncio", lambda *_: None)
         gc.disable()  # a finalizer could otherwise wait or start a thread within the scheduler
         stack.callback(gc.enable)
         yield World(scheduler, network)

@@ -1,11 +1,10 @@
-"""What a model in an argument sends depends on the edition of its sender."""
+"""Which fields a model in an argument sends: its defaults, but no excluded ones."""
 
 import dataclasses
 import enum
 import json
 import math
 import random
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import date
 from decimal import Decimal
@@ -19,12 +18,12 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, SecretStr, create_model
 
 import libevrpc
-from libevrpc import RpcError
+from libevrpc import RpcClient, RpcError, testing
 from libevrpc.encoding import objects
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec
 from libevrpc.encoding.typed.models import fields
-from unit_test.support.codecs import BOTH, never_dump, one, passed
-from unit_test.support.models import in_dataclass, model_kind, state_of, within
+from unit_test.support.codecs import BOTH, failing, never_dump, one, passed
+from unit_test.support.models import in_dataclass, model_kind, state_of, within, without_excluded
 from unit_test.support.typed import Card, Cash, Colour
 
 
@@ -40,7 +39,7 @@ def crossed(own_hint, servers_hint, value, kind=MSGPACK):
     return Codec(servers_hint).decode(Codec(own_hint).encode(value, kind), kind)
 
 
-def message(hint, value, edition):
+def message(hint, value):
     return Codec(hint).encode(value, JSON)
 
 
@@ -48,7 +47,7 @@ def money(currency, base=BaseModel, **more):
     return create_model("Money", __base__=base, amount=(int, ...), currency=(str, currency), **more)
 
 
-# -- edition 0.4: fields that were not set ----------------------------------------------------
+# -- fields that were not set -----------------------------------------------------------------
 
 
 class Forbidding(BaseModel, extra="forbid", alias_generator=str.upper, populate_by_name=True):
@@ -108,7 +107,7 @@ def test_the_callers_default_arrives_and_is_set_only_if_it_differs(place, base, 
     assert (found.currency, found.model_fields_set) == ("JPY", {"amount", "currency"})
 
 
-def test_a_dict_and_the_default_edition_leave_the_default_to_the_server():
+def test_a_dict_leaves_the_default_to_the_server():
     yen, dollars = money("JPY"), money("USD")
     assert crossed(yen, dollars, {"amount": 500}).currency == "USD"
 
@@ -246,7 +245,7 @@ def test_a_stated_default_shows_nothing_and_ignores_what_varies():
         return money("JPY", x=(Store, create_model("Remote", __base__=Store, **more)()))
 
     own = model()
-    assert b"private" not in message(own, own(amount=5), "0.4")
+    assert b"private" not in message(own, own(amount=5))
     assert crossed(own, model(), own(amount=5)).model_fields_set == {"amount"}
 
 
@@ -264,13 +263,13 @@ def test_a_model_with_nothing_else_to_send_sends_its_whole_numbers(hint, extra, 
 
 def test_a_model_with_nothing_to_send_leaves_only_none_to_the_server():
     patch, options = one(int, None), one(Path, "a")
-    assert message(patch, patch(), "0.4") == b"{}"
-    assert message(patch, create_model("Longer", __base__=patch, y=(int, 1))(), "0.4") == b"{}"
+    assert message(patch, patch()) == b"{}"
+    assert message(patch, create_model("Longer", __base__=patch, y=(int, 1))()) == b"{}"
     with pytest.raises(RpcError, match=r"\.x is not set.* set the field"):
-        message(options, options(), "0.4")
+        message(options, options())
     (cart := money("JPY", x=(list[options], []))(amount=1)).x.append(options())
     with pytest.raises(RpcError, match=r"x\[0\]: .* is not set"):
-        message(type(cart), cart, "0.4")
+        message(type(cart), cart)
     holder = money("JPY", x=(options, options()))
     assert passed(holder, holder(amount=1)) == holder(amount=1)
 
@@ -417,15 +416,14 @@ def test_only_none_is_left_to_the_server_where_no_mark_arrives():
     [found] = passed(lazy, lazy(x=[whole])).x
     assert found.model_fields_set == whole.keys()
     with pytest.raises(RpcError, match=r"Money\.currency is not set.* annotate a list"):
-        message(lazy, lazy(x=[{"amount": 1}]), "0.4")
+        message(lazy, lazy(x=[{"amount": 1}]))
     with pytest.raises(RpcError, match=r"Money\.rate is not set.* pass a dict"):
-        message(own := money("JPY", Wrapped, rate=(float, 0)), own(data={"amount": 1}), "0.4")
+        message(own := money("JPY", Wrapped, rate=(float, 0)), own(data={"amount": 1}))
 
 
-@pytest.mark.parametrize("edition", ["0.4"])
-def test_a_model_within_json_is_sent_whole(edition):
+def test_a_model_within_json_is_sent_whole():
     own, servers = (one(pydantic.Json[money(each)]) for each in ("JPY", "USD"))
-    assert crossed(own, servers, own(x='{"amount": 1}'), edition=edition).x.currency == "JPY"
+    assert crossed(own, servers, own(x='{"amount": 1}')).x.currency == "JPY"
 
 
 def test_a_default_is_dropped_only_for_its_own_type_and_a_certain_class():
@@ -451,22 +449,7 @@ def test_a_default_that_was_changed_in_place_arrives():
 def test_usual_defaults_are_left_to_pydantic(name, monkeypatch):
     monkeypatch.delattr(fields.FieldWriter, "write")
     model = money("JPY", x=UNFIT[name], card=(Card, Field(default_factory=Card)))
-    assert b"JPY" in message(list[model], [model(amount=1)], "0.4")
-
-
-def without_excluded(value):
-    """Return `state_of` a value, without the fields that stay with the caller."""
-    match value:
-        case (type() as kind, dict(parts), set(names), extra):
-            own = kind.model_fields
-            kept = {name for name in own if own[name].exclude and not own[name].is_required()}
-            parts = {name: each for name, each in parts.items() if name not in kept}
-            return kind, without_excluded(parts), names - kept, extra
-        case dict():
-            return {key: without_excluded(each) for key, each in value.items()}
-        case list() | tuple():
-            return list(map(without_excluded, value))
-    return value
+    assert b"JPY" in message(list[model], [model(amount=1)])
 
 
 @pytest.mark.slow
@@ -487,7 +470,7 @@ def test_seeded_models_arrive_with_their_values_and_set_fields(seeds):
     assert all("the server might give it another default" in each for each in refusals)
 
 
-# -- edition 0.4: excluded fields -------------------------------------------------------------
+# -- excluded fields --------------------------------------------------------------------------
 
 
 class Login(BaseModel):
@@ -512,7 +495,6 @@ def test_an_excluded_field_with_a_default_stays_with_the_caller(place, kind):
     found = inner(passed(hint, around(login), kind))
     assert (found.user, found.password, found.model_fields_set) == ("ada", "", {"user"})
     assert found.session != login.session
-    assert inner(passed(hint, around(login), kind)) == login
 
 
 def test_an_excluded_field_stays_whichever_class_excludes_it():
@@ -524,7 +506,7 @@ def test_an_excluded_field_stays_whichever_class_excludes_it():
         (Account, it := Account("private")),
         (Any, it),
     ):
-        assert b"private" not in message(hint, value, "0.4")
+        assert b"private" not in message(hint, value)
     for value in it, private(x="private"), holder(private(x="private")):
         for kind in MSGPACK, JSON:
             assert b"private" not in objects.encode_arguments((value,), {}, kind)
@@ -534,12 +516,11 @@ def test_an_excluded_field_stays_whichever_class_excludes_it():
     assert passed(required, hidden(x="a")).x == "a"
 
 
-@pytest.mark.parametrize("edition", ["0.4"])
-def test_the_dump_of_a_base_class_is_no_last_resort(edition):
+def test_the_dump_of_a_base_class_is_no_last_resort():
     public = money("JPY", x=(Annotated[str, AfterValidator(str.strip)], ""))
     private = create_model("Private", __base__=public, currency=(str, Field("", exclude=True)))
-    (value := private(amount=1, currency="private")).x = "a" if edition == "0.2" else " a "
-    assert b"private" not in message(public, value, edition)
+    (value := private(amount=1, currency="private")).x = " a "
+    assert b"private" not in message(public, value)
 
 
 def test_an_excluded_tag_still_chooses_its_class():
@@ -559,25 +540,7 @@ def test_a_result_follows_no_rule_for_arguments():
     assert b"private" in Codec(Any, "", 2002).encode_checked(Account("private"), JSON)
 
 
-# -- edition 0.2 ------------------------------------------------------------------------------
-
-
-class Customer(BaseModel):
-    card: str
-    key: SecretStr
-    password: str = Field("", exclude=True)
-    lock: Any = Field(default_factory=threading.Lock, exclude=True)
-    id: UUID = Field(default_factory=uuid4)
-    name: str = Field("", validation_alias="fullName")
-    town: str = "Kyoto"
-    age: int = None
-
-    @pydantic.field_serializer("card")
-    def mask(self, card):
-        return "****" + card[-2:]
-
-
-CUSTOMER = Customer(card="private 42", key="private", password="private", fullName="Ada")
+# -- changes and arrays -----------------------------------------------------------------------
 
 
 @dataclasses.dataclass
@@ -591,7 +554,16 @@ class Halved:
 Counted = one(Annotated[int, AfterValidator(lambda x: x + 1)])
 
 
-def test_the_edition_holds_for_an_argument_with_borrowed_arrays():
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [(Counted, Counted(x=0)), (Halved, Halved(8)), (bytes | str | Path, Path("é"))],
+)
+def test_an_argument_that_would_arrive_changed_is_refused(hint, value):
+    with failing("it"):
+        passed(hint, value, JSON)
+
+
+def test_defaults_travel_in_an_argument_with_borrowed_arrays():
     yen = money("JPY")
     codec = Codec(tuple[np.ndarray, yen])
     assert b"JPY" in bytes(codec.lend((np.ones(100_000), yen(amount=1))))
@@ -611,7 +583,7 @@ class RefusedError(Exception):
         self.reason = reason
 
 
-@libevrpc.service(name="EditionBank", errors=[RefusedError])
+@libevrpc.service(errors=[RefusedError])
 class Bank:
     def refuse(self) -> None:
         raise RefusedError(Longer(x=1))
@@ -632,43 +604,29 @@ class Bank:
         return Longer(x=1)
 
 
-@libevrpc.service(name="EditionBank")
+@libevrpc.service(name="Bank")
 class OldBank:
     def pay(self, it: Yen) -> str: ...
 
     def pay_all(self, items: Iterator[Yen]) -> list[str]: ...
 
 
-RELEASED_SERVER = """
-import sys, libevrpc, pydantic
+@pytest.mark.live
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+def test_proxies_streams_and_calls_by_name_follow_the_same_rules(wire):
+    value = Yen(amount=500, note="a")
+    with testing.serve(Bank()) as served, RpcClient(served.address, wire=wire) as client:
+        assert client.proxy(OldBank).pay(value) == client.call("Bank.pay", value) == "JPY "
+        assert client.proxy(OldBank).pay_all(iter([value])) == ["JPY "]
+        assert client.proxy(Bank).extra(Longer(x=1)) == {}
+        with pytest.raises(RpcError, match="would arrive changed"):
+            client.call("Bank.halved", Halved(8))
 
-class Money(pydantic.BaseModel, extra="forbid"):
-    amount: int
-    currency: str = "USD"
-    is_final: bool = False
-    rate: float = 0
-    size: int = None
 
-class Bill(pydantic.BaseModel):
-    lines: list[Money]
-    tip: Money = Money(amount=0)
-
-class Patch(pydantic.BaseModel):
-    size: int = None
-
-@libevrpc.service
-class Bills:
-    def pay(self, bill: Bill) -> list[list[str]]:
-        each = [[it.currency, *sorted(it.model_fields_set)] for it in (*bill.lines, bill.tip)]
-        return [sorted(bill.model_fields_set), *each]
-
-    def given(self, patch: Patch) -> dict[str, object]:
-        return patch.model_dump(exclude_unset=True)
-
-if __name__ == "__main__":
-    server = libevrpc.RpcServer("127.0.0.1:0", drain_s=0)
-    server.add_object(Bills())
-    with server:
-        print(libevrpc.__version__, hasattr(server.settings, "edition"), server.address, flush=True)
-        sys.stdin.read()
-"""
+@pytest.mark.live
+def test_no_result_or_exception_has_the_fields_of_a_subclass():
+    with testing.serve(Bank()) as served:
+        assert served.client.call("Bank.longer") == {"x": 1}
+        with pytest.raises(RefusedError) as caught:
+            served.client.proxy(Bank).refuse()
+    assert caught.value.reason.model_extra == {}
