@@ -69,7 +69,7 @@ class CenterNode:
         config: str | Path | None = None,
         new_cluster: bool = False,
         in_process: bool = False,
-        **settings: Unpack[CenterArguments],
+        **settings: "Unpack[CenterArguments]",
     ) -> None:
         self._config = load_center(
             center_id, centers_list, config=config, new_cluster=new_cluster, settings=settings

@@ -71,7 +71,7 @@ class Metrics:
         ConfigError: the `metrics` extra is missing.
     """
 
-    def __init__(self, registry: CollectorRegistry | None = None) -> None:
+    def __init__(self, registry: "CollectorRegistry | None" = None) -> None:
         try:
             from prometheus_client import REGISTRY, Counter, Gauge, Histogram
         except ImportError:
@@ -133,7 +133,7 @@ class Tracing:
         ConfigError: the `otel` extra is missing.
     """
 
-    def __init__(self, provider: TracerProvider | None = None) -> None:
+    def __init__(self, provider: "TracerProvider | None" = None) -> None:
         try:
             from opentelemetry import trace
         except ImportError:

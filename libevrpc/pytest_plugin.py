@@ -38,7 +38,7 @@ def _rpc_serve_comes_first(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.fixture
-def rpc_serve() -> Iterator[Serve]:
+def rpc_serve() -> "Iterator[Serve]":
     """Provide a pytest fixture that starts servers and stops them at the end of the test.
 
     Call it with the arguments of `libevrpc.testing.serve`. The server is running when it returns.

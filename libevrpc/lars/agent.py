@@ -89,7 +89,7 @@ class Agent(Service):
         listen: str | None = None,
         *,
         config: str | Path | None = None,
-        **settings: Unpack[AgentArguments],
+        **settings: "Unpack[AgentArguments]",
     ) -> None:
         super().__init__()
         arguments = {"listen": listen, **settings}

@@ -100,7 +100,7 @@ class Reporter(Service):
         listen: str | None = None,
         *,
         config: str | Path | None = None,
-        **settings: Unpack[ReporterArguments],
+        **settings: "Unpack[ReporterArguments]",
     ) -> None:
         super().__init__()
         arguments = {"listen": listen, **settings}

@@ -67,7 +67,7 @@ class RouteService(Service):
         listen: str | None = None,
         *,
         config: str | Path | None = None,
-        **settings: Unpack[RoutesArguments],
+        **settings: "Unpack[RoutesArguments]",
     ) -> None:
         super().__init__()
         arguments = {"listen": listen, **settings}

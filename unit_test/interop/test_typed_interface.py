@@ -6,8 +6,9 @@ import pkgutil
 import re
 from collections.abc import Iterator
 from enum import Enum
-from functools import cache
+from functools import cache, cached_property
 from itertools import pairwise
+from typing import Any
 
 import pytest
 
@@ -190,12 +191,34 @@ def test_the_search_for_members():
     assert undocumented == {"bare", "__init__", "one", "two", "method"}
 
 
+def functions_of(value: object) -> Iterator[object]:
+    """Yield a function, or the functions that a class has from our code, also in properties."""
+    owners = our_bases(value) if isinstance(value, type) else []
+    for each in (value, *(each for owner in owners for each in vars(owner).values())):
+        if isinstance(each, property | cached_property):
+            each = each.fget if isinstance(each, property) else each.func
+        if inspect.isfunction(each := getattr(each, "__func__", each)):
+            yield each
+
+
+def test_tools_can_read_every_public_signature():
+    """Reading an annotation evaluates it, so a name that only type checkers import needs quotes."""
+    unreadable = set()
+    for value in documented_objects().values():
+        owners = our_bases(value) if isinstance(value, type) else []
+        for each in (*owners, *functions_of(value)):
+            try:
+                inspect.get_annotations(each)  # noqa: TID251 - as users' tools do
+            except NameError as error:
+                unreadable.add(f"{each.__module__}.{each.__qualname__}: {error.name}")
+    assert not unreadable
+
+
 def test_no_public_function_takes_untyped_settings():
     untyped = []
     for path, value in documented_objects().items():
-        owners = our_bases(value) if isinstance(value, type) else []
-        for function in (value, *(each for owner in owners for each in vars(owner).values())):
-            hints = function.__annotations__ if inspect.isfunction(function) else {}
-            if "Any" in (hints.get("settings"), hints.get("options")):
+        for function in functions_of(value):
+            hints = function.__annotations__
+            if Any in (hints.get("settings"), hints.get("options")):
                 untyped.append(f"{path}: {function.__name__}")
     assert not untyped, "annotate these keywords with Unpack, and add them to ENTRY_POINTS"

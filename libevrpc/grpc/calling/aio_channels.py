@@ -33,7 +33,7 @@ def channel(
     options: Options | None = None,
     compression: grpc.Compression | None = None,
     interceptors: Sequence[aio.ClientInterceptor] | None = None,
-    **settings: Unpack[ChannelArguments],
+    **settings: "Unpack[ChannelArguments]",
 ) -> aio.Channel:
     """Return a channel for grpcio's generated stubs, whose calls are made on the running loop.
 
@@ -54,7 +54,7 @@ def insecure_channel(
     options: Options | None = None,
     compression: grpc.Compression | None = None,
     interceptors: Sequence[aio.ClientInterceptor] | None = None,
-    **settings: Unpack[ChannelArguments],
+    **settings: "Unpack[ChannelArguments]",
 ) -> aio.Channel:
     """Return a `channel` without credentials, like grpcio's function of the same name."""
     return channel(
@@ -68,7 +68,7 @@ def secure_channel(
     options: Options | None = None,
     compression: grpc.Compression | None = None,
     interceptors: Sequence[aio.ClientInterceptor] | None = None,
-    **settings: Unpack[ChannelArguments],
+    **settings: "Unpack[ChannelArguments]",
 ) -> aio.Channel:
     """Return a `channel` with credentials, like grpcio's function of the same name."""
     given = secure_credentials(credentials)  # None would mean plaintext

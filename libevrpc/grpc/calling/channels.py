@@ -34,7 +34,7 @@ def channel(
     options: Options | None = None,
     compression: grpc.Compression | None = None,
     interceptors: Sequence[Any] | None = None,
-    **settings: Unpack[ChannelArguments],
+    **settings: "Unpack[ChannelArguments]",
 ) -> grpc.Channel:
     """Return a channel for grpcio's generated stubs.
 
@@ -62,7 +62,7 @@ def insecure_channel(
     target: str,
     options: Options | None = None,
     compression: grpc.Compression | None = None,
-    **settings: Unpack[ChannelArguments],
+    **settings: "Unpack[ChannelArguments]",
 ) -> grpc.Channel:
     """Return a `channel` without credentials, like grpcio's function of the same name."""
     return channel(target, options=options, compression=compression, **settings)
@@ -73,7 +73,7 @@ def secure_channel(
     credentials: grpc.ChannelCredentials,
     options: Options | None = None,
     compression: grpc.Compression | None = None,
-    **settings: Unpack[ChannelArguments],
+    **settings: "Unpack[ChannelArguments]",
 ) -> grpc.Channel:
     """Return a `channel` with credentials, like grpcio's function of the same name."""
     given = secure_credentials(credentials)  # None would mean plaintext

@@ -63,7 +63,7 @@ def server(
     options: Options | None = None,
     maximum_concurrent_rpcs: int | None = None,
     compression: grpc.Compression | None = None,
-    **settings: Unpack[ServerKeywords],
+    **settings: "Unpack[ServerKeywords]",
 ) -> Server:
     """Return a server with the interface of `grpc.aio.Server`; see `libevrpc.grpc.server`.
 

@@ -50,7 +50,7 @@ def server(
     maximum_concurrent_rpcs: int | None = None,
     compression: grpc.Compression | None = None,
     xds: bool = False,
-    **settings: Unpack[ServerKeywords],
+    **settings: "Unpack[ServerKeywords]",
 ) -> Server:
     """Return a server with the interface of `grpc.Server`.
 
