@@ -33,7 +33,7 @@ class Case(NamedTuple):
     source: str
 
 
-def order(base: str, fields: str, read: str, given: str = "") -> str:
+def order(base: str, fields: str, read: str, given: str = "", make: str = "Order") -> str:
     """Return a service that is given an `Order`, and answers with what it has `read` in it."""
     return f"""
 {DECORATORS.get(base, "")}
@@ -42,7 +42,7 @@ class Order({base}):
 @service
 class Shop:
     def place(self, order: Order) -> str: return repr({read})
-def use(shop): return shop.place(Order({given}))
+def use(shop): return shop.place({make}({given}))
 """
 
 
@@ -121,7 +121,11 @@ CASES = {
     ),
     "change the default of a model": Case(
         *(BREAKS, "Order.count", "differs", "differs"),
-        order("BaseModel", "count: int = <<1 ~ 2>>", "order.count"),
+        order("BaseModel", "count: int = <<1 ~ 2>>", "order.model_dump(exclude_unset=True)"),
+    ),
+    "change the default of a model that is passed as a dict": Case(
+        *(BREAKS, "Order.count", "differs", "differs"),
+        order("BaseModel", "count: int = <<1 ~ 2>>", "order.count", make="dict"),
     ),
     "give a field of a dataclass a default": Case(
         *(FINE, None, "works", "works"),
@@ -129,7 +133,7 @@ CASES = {
     ),
     "give a field of a model a default": Case(
         *(SERVERS_FIRST, "Order.count", "works", "fails"),
-        order("BaseModel", "count: int<< ~  = 2>>", "order.count", "<<count=1 ~ >>"),
+        order("BaseModel", "count: int<< ~  = 2>>", "order.count", "<<count=1 ~ >>", "dict"),
     ),
     "rename a field with a default": Case(
         *(BREAKS, "Order.dry_run", "differs", "differs"),
@@ -250,13 +254,13 @@ CASES = {
         + receipt("BaseModel", "colour: Colour", "colour='blue'", "colour.name > 'A'"),
     ),
     "a class with bytes to an untagged union": Case(
-        *(UNKNOWN, "file", "works", "fails works"),
+        *(UNKNOWN, "file", "works", "works"),
         method(
             "(self, file: Upload<< ~  | Link>>) -> bytes", "file.data", "Upload(b'abcd')", FILES
         ),
     ),
     "a class with bytes to an untagged union in a result": Case(
-        *(UNKNOWN, "result", "fails works", "works"),
+        *(UNKNOWN, "result", "works", "works"),
         method("(self) -> Upload<< ~  | Link>>", "Upload(b'abcd')", "", FILES),
     ),
     "a dataclass with bytes to a model": Case(
@@ -271,12 +275,12 @@ CASES = {
         *(BREAKS, "Receipt.term", "fails", "works"),
         receipt(TO_MODEL, "term: timedelta", "term=timedelta(400)", "term"),
     ),
-    "a model to a union with tags, which it does not send": Case(
+    "a model to a union with tags, which a dict may lack": Case(
         *(UNKNOWN, "pet", "fails", "works"),
         method(
             "(self, pet: <<Cat ~ Annotated[Cat | Dog, Field(discriminator='kind')]>>) -> None",
             "None",
-            "Cat()",
+            "<<{} ~ Cat()>>",
             "class Cat(BaseModel): kind: Literal['cat'] = 'cat'\n"
             "class Dog(BaseModel): kind: Literal['dog'] = 'dog'",
         ),
@@ -300,7 +304,7 @@ CASES = {
         ),
     ),
     "declare a subclass of an exception": Case(
-        *(BREAKS, "Sold", "fails", "works"),
+        *(FINE, "Sold", "works", "works"),
         failing(
             "class Refused(Exception): ...\nclass Sold(Refused): ...",
             "[Refused<< ~ , Sold>>]",
