@@ -221,9 +221,8 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--plot", type=Path, help="write the plot of `waits` to this SVG file")
     given = parser.parse_args()
-    print(
-        f"| Handler | Load | {' | '.join(SERVERS.values())} |\n| --- |{' ---: |' * (1 + len(SERVERS))}"
-    )
+    print(f"| Handler | Load | {' | '.join(SERVERS.values())} |")
+    print(f"| --- | ---: |{' ---: |' * len(SERVERS)}")
     for name in given.only:
         workload = WORKLOADS[name]
         cells = [Cell(workload, load, each) for load in workload.loads for each in SERVERS]

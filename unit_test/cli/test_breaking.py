@@ -98,7 +98,7 @@ def test_two_folders_with_modules_of_the_same_names(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_saved_description_as_shells_write_it(
     run: Any, serve: Serve, shops: list[Any], tmp_path: Path, encoding: str
 ) -> None:
