@@ -27,7 +27,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, assert_never
 
 from center.centers_list import CentersList
-from center.core.assignment import AssignmentKind
 from center.core.events import (
     Action,
     AskForList,
@@ -347,7 +346,6 @@ class Runner:
 
     def _make_planner(self) -> SlotPlanner:
         planner = SlotPlanner(
-            AssignmentKind.SLOTS,
             weights=WeightPolicy(slow_start_s=self._settings.slow_start_s),
             usage_of=self._figures.usage_of,
             unix_us=unix_us,

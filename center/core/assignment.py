@@ -2,13 +2,11 @@
 
 A service has a table of slots (virtual nodes); clients hash a key to a slot, and call its owner.
 
-``slots`` (the usual kind): each server owns as many slots as its weight asks for, and few slots
-change their owner from one map to the next. For each slot, consistent hashing ranks the servers.
-The slots of a removed server go to the next servers of their rankings that own too few. Besides,
-at most a small share of the slots moves per map, from servers that own too many. A server that has
-given slots away for a while (`Loan`) gets those back before any others.
-
-``ring``: each slot belongs to the first server of its ranking, whatever the previous table was.
+Each server owns as many slots as its weight asks for, and few slots change their owner from one map
+to the next. For each slot, consistent hashing ranks the servers. The slots of a removed server go
+to the next servers of their rankings that own too few. Besides, at most a small share of the slots
+moves per map, from servers that own too many. A server that has given slots away for a while
+(`Loan`) gets those back before any others.
 """
 
 import heapq
@@ -16,20 +14,11 @@ import struct
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import Enum
 from itertools import islice
 
 from libevrpc.balancing.slots import SLOTS_MAX, SlotRing, slot_ring
 
-__all__ = [
-    "USUAL_POLICY",
-    "Assigned",
-    "AssignmentKind",
-    "AssignmentPolicy",
-    "Loan",
-    "assign",
-    "slots_for",
-]
+__all__ = ["USUAL_POLICY", "Assigned", "AssignmentPolicy", "Loan", "assign", "slots_for"]
 
 SLOTS_MIN = 512
 SLOTS_USUAL = 4096
@@ -41,15 +30,6 @@ MEMBERS_OF_USUAL_SLOTS = 250
 """A table of more servers has SLOTS_MANY slots."""
 RANK_WALK_MAX = 8
 """Servers of a slot's ranking that are tried before the slot goes to the one that lacks most."""
-RING_POINTS = 160
-"""Ring points of a server of weight 1 for the kind ``ring``."""
-
-
-class AssignmentKind(Enum):
-    """How slots get their owners."""
-
-    SLOTS = "slots"
-    RING = "ring"
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +111,6 @@ def assign(
     previous: Assigned | None,
     weights: Mapping[str, float],
     policy: AssignmentPolicy = USUAL_POLICY,
-    kind: AssignmentKind = AssignmentKind.SLOTS,
     loans: Mapping[str, Loan] | None = None,
     slots: int = 0,
 ) -> Assigned:
@@ -143,7 +122,6 @@ def assign(
             `moved_share_max` per round, one that is missing loses them at once. If all weights are
             0 they count as equal.
         policy: see `AssignmentPolicy`.
-        kind: see the top of this module.
         loans: by the address of the lender, the oldest first.
         slots: the size of the table, at least that of `previous`; 0: see `slots_for`.
 
@@ -157,9 +135,6 @@ def assign(
     if not any(shares):
         shares = [1.0] * len(shares)
     slots = slots or slots_for(len(addresses), len(previous.owners) // 2 if previous else 0)
-    if kind is AssignmentKind.RING:
-        ring = slot_ring(addresses, shares, RING_POINTS)
-        return Assigned(addresses, _packed([ring.first(slot) for slot in range(slots)]), not loans)
     owners = _inherited(previous, addresses, slots)
     table = _Table(owners, _quotas(shares, slots))
     band = policy.band if len(set(shares)) > 1 else 0.0

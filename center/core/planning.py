@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 
-from center.core.assignment import USUAL_POLICY, AssignmentKind, AssignmentPolicy
+from center.core.assignment import USUAL_POLICY, AssignmentPolicy
 from center.core.events import PlanRequest
 from center.core.keyed_tables import KeyedTables
 from center.core.map_patch import MapPatch, Table
@@ -45,7 +45,6 @@ class SlotPlanner:
 
     def __init__(
         self,
-        kind: AssignmentKind = AssignmentKind.SLOTS,
         policy: AssignmentPolicy = USUAL_POLICY,
         weights: WeightPolicy = USUAL_WEIGHTS,
         usage_of: Callable[[str], Usage | None] = lambda address: None,
@@ -54,7 +53,7 @@ class SlotPlanner:
     ) -> None:
         self._weights = Weights(weights, usage_of)
         self._keyed = KeyedTables(self._weights, unix_us, loads_of)
-        self._tables = TablePlanner(self._weights, kind, policy, self._keyed.claims)
+        self._tables = TablePlanner(self._weights, policy, self._keyed.claims)
         self._round: Iterator[float] | None = None
         self._in_turn: set[str] = set()  # the services that the round has chosen for this step
         self._due: set[str] = set()  # the services planned since the last published map

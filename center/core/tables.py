@@ -11,13 +11,7 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
-from center.core.assignment import (
-    MEMBERS_OF_USUAL_SLOTS,
-    Assigned,
-    AssignmentKind,
-    AssignmentPolicy,
-    assign,
-)
+from center.core.assignment import MEMBERS_OF_USUAL_SLOTS, Assigned, AssignmentPolicy, assign
 from center.core.loans import Loans, updated_loans, without_repaid
 from center.core.map_patch import Table, TableEdit
 from center.core.map_state import MapState
@@ -53,16 +47,11 @@ class TablePlanner:
     """
 
     def __init__(
-        self,
-        weights: Weights,
-        kind: AssignmentKind,
-        policy: AssignmentPolicy,
-        keyed: Collection[str] = (),
+        self, weights: Weights, policy: AssignmentPolicy, keyed: Collection[str] = ()
     ) -> None:
         self._keyed = keyed
         self.unsettled: set[str] = set()
         self._weights = weights
-        self._kind = kind
         self._policy = policy
         self._loans: dict[str, Loans] = {}  # of small tables, by service
         self._large: dict[_Names, _Large] = {}  # by the table's services
@@ -106,8 +95,7 @@ class TablePlanner:
 
     def _stays_large(self, service: str, old: Table) -> bool:
         members = min(len(old.members), len(self._weights.servers_of(service)))
-        is_seated = self._kind is AssignmentKind.SLOTS and service not in self._keyed
-        return members > MEMBERS_OF_USUAL_SLOTS and is_seated
+        return members > MEMBERS_OF_USUAL_SLOTS and service not in self._keyed
 
     def _edits(
         self,
@@ -210,7 +198,7 @@ class TablePlanner:
             loans = updated_loans(loans, before, servers, reduced, starting)
         policy = self._policy_for(servers.values(), max(each.factor_s for each in servers.values()))
         weights = {address: claim.weight for address, claim in claims.items()}
-        after = assign(before, weights, policy, self._kind, loans)
+        after = assign(before, weights, policy, loans)
         left = without_repaid(loans) if after.repaid else loans
         # Slots that a loan has held in place may move once it is repaid.
         settled = after.settled or (after == before and len(left) == len(loans))

@@ -26,8 +26,6 @@ POINTS_PER_MEMBER = 16
 """Ring points of a member of weight 1."""
 RING_WEIGHT_STEPS = 3
 """A ring weight is a power of two in 2**-3..2**3: weights that drift a little keep the ring."""
-SLOTS_UNASSIGNED = 1024
-"""Slots of a table without a center, whose owners are those of the ring."""
 MEMBERS_KEPT_MAX = MEMBERS_MAX
 """Members whose ring points a process caches, 300 bytes for each, so that a changed ring costs
 little more than its new points. When full, the cache is cleared."""
@@ -183,19 +181,17 @@ _ring_of = lru_cache(maxsize=RINGS_KEPT_MAX)(SlotRing)
 _large_ring_of = lru_cache(maxsize=LARGE_RINGS_KEPT_MAX)(SlotRing)
 
 
-def slot_ring(
-    names: Sequence[str], weights: Sequence[float], points: int = POINTS_PER_MEMBER
-) -> SlotRing:
+def slot_ring(names: Sequence[str], weights: Sequence[float]) -> SlotRing:
     """Return the ring of distinct `names` with `weights`; equal arguments share one ring.
 
     Weights are rounded to powers of two, so that small changes of load leave the ring as it is. A
-    member of weight 1 gets `points` >= 16 ring points, half of them in a large ring: many points
-    spread the slots evenly, few make the ring fast to build.
+    member of weight 1 gets POINTS_PER_MEMBER ring points, and half as many in a large ring.
     """
     if len(names) <= MEMBERS_OF_LARGE_RING:
-        return _ring_of(tuple(names), tuple(_points_for(weight, points) for weight in weights))
-    halved = tuple(_points_for(weight, points // 2) for weight in weights)
-    return _large_ring_of(tuple(names), halved)
+        cached, points = _ring_of, POINTS_PER_MEMBER
+    else:
+        cached, points = _large_ring_of, POINTS_PER_MEMBER // 2
+    return cached(tuple(names), tuple(_points_for(weight, points) for weight in weights))
 
 
 def unweighted_ring(names: Sequence[str]) -> SlotRing:
@@ -244,7 +240,7 @@ class Member(Protocol):
 
     @property
     def weight(self) -> float:
-        """Share of the slots where no center assigns them."""
+        """The weight of the member on the ring that orders the backups."""
 
 
 class SlotTable[AnyMember: Member]:
@@ -252,8 +248,8 @@ class SlotTable[AnyMember: Member]:
 
     __slots__ = ("_mask", "_owners", "_ring", "members")
 
-    def __init__(self, members: Sequence[AnyMember], owners: bytes | None = None) -> None:
-        """Store an assigned table; where `owners` is None, let the ring assign the slots.
+    def __init__(self, members: Sequence[AnyMember], owners: bytes) -> None:
+        """Store the table that a center has assigned.
 
         Args:
             members: 1..MEMBERS_MAX of them, with distinct addresses.
@@ -267,8 +263,6 @@ class SlotTable[AnyMember: Member]:
         if not 0 < len(self.members) <= MEMBERS_MAX:
             raise ValueError(f"{len(self.members)} members: must be 1..{MEMBERS_MAX}")
         self._ring: SlotRing | None = None
-        if owners is None:
-            owners = self._owners_by_ring()
         slots, odd = divmod(len(owners), 2)
         is_power_of_two = slots.bit_count() == 1
         if odd or not is_power_of_two or slots > SLOTS_MAX:
@@ -279,10 +273,6 @@ class SlotTable[AnyMember: Member]:
         if not are_owners_below(owners, len(self.members)):
             raise ValueError(f"owner {max(self._owners)} of {len(self.members)} members")
         self._mask = slots - 1
-
-    def _owners_by_ring(self) -> bytes:
-        ring = self.ring()
-        return b"".join(ring.first(slot).to_bytes(2, "little") for slot in range(SLOTS_UNASSIGNED))
 
     def ring(self) -> SlotRing:
         """Return the ring that orders the backups."""

@@ -82,23 +82,21 @@ def measure(count: int) -> dict[str, float]:
         **{name: min(run[name] for run in runs) for name in runs[0]},
         "lookups_per_s": lookups_per_s(first),
         "map_bytes": len(ClusterMap("c" * 32, 1, 1, entries, (table,)).encode()),
-        "peak_to_mean": peak_to_mean(first, first.owners),
-        "peak_to_mean_without_centers": peak_to_mean(first, None),
-        **measure_even_keys(count),
+        "peak_to_mean": peak_to_mean(first),
+        **measure_without_centers(count),
     }
 
 
-def peak_to_mean(assigned: Assigned, owners: bytes | None) -> float:
+def peak_to_mean(assigned: Assigned) -> float:
     """Return the most slots that one server owns, divided by the mean."""
-    table = SlotTable([parse_endpoint(text) for text in assigned.addresses], owners)
+    table = SlotTable([parse_endpoint(text) for text in assigned.addresses], assigned.owners)
     counts = Counter(table.owner(slot).address for slot in range(len(table)))
     return round(max(counts.values()) * len(table.members) / len(table), 2)
 
 
-def measure_even_keys(count: int) -> dict[str, float]:
-    """Return the balance of sample keys with `even_keys`, and the cost of one more server."""
+def measure_without_centers(count: int) -> dict[str, float]:
+    """Return the balance of sample keys without a slot table, and the cost of one more server."""
     balancer = Balancer(random.Random(1))
-    balancer._spread_keys_evenly_()
 
     def list_servers(count: int) -> None:
         balancer._update_(EndpointSet(tuple(map(parse_endpoint, weights_of(range(count))))))

@@ -5,6 +5,7 @@ python tools/bench/choice.py [--balancer NAME]
 
 import argparse
 import random
+import struct
 import time
 import timeit
 from collections.abc import Callable
@@ -12,12 +13,15 @@ from dataclasses import dataclass
 
 from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
 from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.balancing.slots import SlotTable
 from libevrpc.net.addresses import Endpoint
 
 CALLS = 500
 LIMIT = 2
+SLOTS = 1024
 SIZES = (10, 1000)
-KEYS = ("no key", "key", "even_keys")
+KEYS = ("no key", "key in a slot", "key in a list")
+"""Centers assign the slots of keys, and other registries give only a list of servers."""
 
 
 @dataclass(frozen=True)
@@ -66,9 +70,10 @@ def prepared(name: str, case: Case, count: int, keys: str) -> Balancer:
     balancer = balancer_named(name, random.Random(1))
     balancer._probe_by_calls_ = False
     balancer._prefer_tags_ = ("zone=0",) if case.zones > 1 else ()
-    if keys == "even_keys":
-        balancer._spread_keys_evenly_()
     servers = listed(case, count)
+    if keys == "key in a slot":
+        owners = struct.pack(f"<{SLOTS}H", *(slot % count for slot in range(SLOTS)))
+        servers = EndpointSet(servers.endpoints, SlotTable(servers.endpoints, owners))
     balancer._update_(servers)
     for endpoint in servers.endpoints[: int(case.full * count)] * LIMIT:
         balancer._started_(endpoint, 0.0)
@@ -112,7 +117,7 @@ def main() -> None:
         costs = (best_us(caller(name, case, count, keys)) for keys in KEYS for count in SIZES)
         print(f"{title:16}", *(f"{cost:7.1f}" for cost in costs))
     case, count = CASES["most full"], SIZES[1]
-    balancer, servers = prepared(name, case, count, "key"), listed(case, count)
+    balancer, servers = prepared(name, case, count, "key in a list"), listed(case, count)
     print(f"a new list of {count}: {best_us(lambda: balancer._update_(servers), 10):.0f} µs")
 
 

@@ -4,16 +4,13 @@
 
 import random
 
+from libevrpc import Endpoint
 from libevrpc.balancing.balancers import Balancer
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.slots import SlotTable
 
 
 class Printing(Balancer):
-    def __getattr__(self, name):
-        """Find an internal member under the name that it has in the released package."""
-        return object.__getattribute__(self, name.strip("_"))
-
     def choose(self, ready, now_s):
         print(type(ready).__name__, *(state.endpoint.port for state in ready))
         return super().choose(ready, now_s)
@@ -37,7 +34,9 @@ def listed(rng, count, limits):
 def run(seed):
     rng = random.Random(seed)
     balancer = Printing(random.Random(seed), probe_by_calls=rng.random() < 0.5)
-    balancer._prefer_tags_ = balancer.prefer_tags = ("a", "b")[: rng.randrange(3)]
+    balancer._prefer_tags_ = ("a", "b")[: rng.randrange(3)]
+    if hasattr(balancer, "_spread_keys_evenly_"):  # In 0.5.0, the even order was a choice.
+        balancer._spread_keys_evenly_()
     count, limits = rng.choice([1, 2, 5, 30]), rng.choice([[0], [0, 1], [1, 2]])
     running, picked = [], []
     for step in range(300):

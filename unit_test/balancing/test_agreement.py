@@ -9,21 +9,20 @@ from libevrpc import Endpoint
 from libevrpc.balancing.balancers import Balancer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.keys import EvenOrder
-from libevrpc.balancing.slots import slot_ring
+from libevrpc.balancing.slots import SlotTable, slot_ring
 
 KEYS = [b"key %d" % number for number in range(30)]
 
 
-@pytest.mark.parametrize("even", [False, True])
-def test_an_earlier_list_leaves_no_trace_in_the_backups(even):
+@pytest.mark.parametrize("has_slots", [False, True])
+def test_an_earlier_list_leaves_no_trace_in_the_backups(has_slots):
     servers = tuple(Endpoint("h", port) for port in range(1, 7))
 
     def backups_after(*lists):
         balancer = Balancer(Random(0))
-        if even:
-            balancer._spread_keys_evenly_()
         for listed in lists:
-            balancer._update_(EndpointSet(listed))
+            slots = SlotTable(listed, bytes(2 * 64)) if has_slots else None
+            balancer._update_(EndpointSet(listed, slots))
             backups = [balancer._pick_(0.0, key, servers[:2]) for key in KEYS]
         return backups
 

@@ -1,4 +1,4 @@
-"""With `even_keys`, keys follow the weights and move only when they must."""
+"""Without centers, keys follow the weights and move only when they must."""
 
 import random
 from collections import Counter
@@ -22,7 +22,6 @@ def servers(weights):
 def made(endpoints, slots=None, name="p2c", prefer_tags=()):
     balancer = balancer_named(name, random.Random(1))
     balancer._prefer_tags_ = prefer_tags
-    balancer._spread_keys_evenly_()
     balancer._update_(EndpointSet(tuple(endpoints), slots))
     return balancer
 

@@ -16,13 +16,12 @@ KEYS = [b"%d" % each for each in range(30)]
 KEY = OwnedKey(b"ada")
 
 
-@pytest.fixture(params=["table of the centers", "own table", "even keys"])
+@pytest.fixture(params=["table of the centers", "no table"])
 def made(request):
     def make(name="p2c", servers=SERVERS):
         balancer = balancer_named(name, random.Random(7))
-        if request.param == "even keys":
-            balancer._spread_keys_evenly_()
-        slots = SlotTable(servers) if servers and "centers" in request.param else None
+        owners = b"".join(bytes([slot % len(servers), 0]) for slot in range(64) if servers)
+        slots = SlotTable(servers, owners) if servers and "centers" in request.param else None
         balancer._update_(EndpointSet(servers, slots))
         return balancer
 

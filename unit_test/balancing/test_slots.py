@@ -84,14 +84,11 @@ def test_two_holders_of_one_table_rank_alike() -> None:
     ]
 
 
-def test_unassigned_table_is_filled_by_the_ring() -> None:
-    table = SlotTable(members_of(4))
-    assert len(table) == slots.SLOTS_UNASSIGNED
-    counts = {e: sum(table.owner(s) is e for s in range(len(table))) for e in table.members}
-    assert min(counts.values()) > 0
-    ring = slot_ring([e.address for e in table.members], [1.0] * 4)
-    assert table.members[ring.first(5)] is table.owner(5)
-    assert table.members[next(ring.walk(5))] is table.owner(5)
+def test_the_first_member_of_a_slot_begins_its_walk() -> None:
+    ring = SlotTable(members_of(4), owners_of(0)).ring()
+    firsts = [ring.first(slot) for slot in range(64)]
+    assert firsts == [next(ring.walk(slot)) for slot in range(64)]
+    assert set(firsts) == {0, 1, 2, 3}
 
 
 @pytest.mark.parametrize(

@@ -56,14 +56,11 @@ def target(trio: Trio) -> str:
     return "list://" + ",".join(server.address for server, _ in trio)
 
 
-@pytest.mark.parametrize("even_keys", [None, True])
-def test_keys_are_spread_evenly_only_on_request(trio: Trio, even_keys: bool | None) -> None:
+def test_keys_go_where_the_base_class_sends_them(trio: Trio) -> None:
     names = {parse_endpoint(server.address): named.name for server, named in trio}
     expected = Balancer(random.Random())
-    if even_keys:
-        expected._spread_keys_evenly_()
     expected._update_(EndpointSet(tuple(names)))
-    with RpcClient(target(trio), balancer=RandomBalancer, even_keys=even_keys) as client:
+    with RpcClient(target(trio), balancer=RandomBalancer) as client:
         for key in map(str, range(30)):
             assert client.call("Named.who", key=key) == names[expected._pick_(0.0, key.encode())]
 

@@ -29,8 +29,8 @@ from libevrpc.cluster.clustermap import (
 
 
 class FullPlanner:
-    def __init__(self, kind, usage_of):
-        self._kind, self._usage_of = (kind, usage_of)
+    def __init__(self, usage_of):
+        self._usage_of = usage_of
         self._policy, self._weights = (USUAL_POLICY, USUAL_WEIGHTS)
         self._known, self._loans, self._unreported = ({}, {}, ())
 
@@ -254,7 +254,7 @@ class FullPlanner:
             reduced = [each for each in known if each in drained or known[each].rating.factor < 1.0]
             loans = updated_loans(loans, before, known, dict.fromkeys(reduced), starting)
         policy = self._policy_for(list(known.values()), now_s)
-        after = assign(before, weights, policy, self._kind, loans)
+        after = assign(before, weights, policy, loans)
         if after.repaid:
             loans = without_repaid(loans)
         return (after.owners, loans)

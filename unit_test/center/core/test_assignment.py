@@ -2,7 +2,6 @@
 
 import random
 import struct
-import zlib
 from collections import Counter
 
 import pytest
@@ -11,7 +10,6 @@ from hypothesis import strategies as st
 
 from center.core.assignment import (
     Assigned,
-    AssignmentKind,
     AssignmentPolicy,
     Loan,
     assign,
@@ -147,16 +145,6 @@ def test_a_server_that_comes_back_gets_many_of_its_slots_back() -> None:
     assert kept > 2 * len(own) / 10
 
 
-def test_ring_kind_is_pure_consistent_hashing() -> None:
-    first = assign(None, weights_of(10), kind=AssignmentKind.RING)
-    more = assign(first, weights_of(11), kind=AssignmentKind.RING)
-    new = next(iter(weights_of(1, first=10)))
-    changed = [b for a, b in zip(owners_of(first), owners_of(more), strict=True) if a != b]
-    assert set(changed) == {new}
-    assert 1.0 < peak(first) < 1.4
-    assert assign(more, weights_of(10), kind=AssignmentKind.RING) == first
-
-
 @st.composite
 def histories(draw: st.DrawFn) -> list[dict[str, float]]:
     weights = st.sampled_from([0.0, 0.1, 0.5, 1.0, 1.0, 1.0, 1.07, 3.0])
@@ -247,11 +235,6 @@ def test_servers_that_rank_last_for_most_slots_get_their_hundreds_of_free_slots(
     before = Assigned(("gone", *old), struct.pack(f"<{len(owners)}H", *owners))
     table = assign(before, weights, slots=len(owners))
     assert set(table.count_by_owner().values()) == {300}
-
-
-def test_the_ring_kind_places_keys_as_in_earlier_releases():
-    table = assign(None, weights_of(10), kind=AssignmentKind.RING)
-    assert (zlib.crc32(table.owners), table.settled) == (3234874100, True)
 
 
 @pytest.mark.parametrize(

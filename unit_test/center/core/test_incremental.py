@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from center.core import planning, seats, tables
-from center.core.assignment import AssignmentKind, assign
+from center.core.assignment import assign
 from center.core.events import PlanRequest
 from center.core.map_maker import HEAD_BYTES, SizeBound
 from center.core.map_patch import MapPatch, TableEdit
@@ -53,10 +53,10 @@ def shared_assignments(monkeypatch):
     """Compute each table once: both planners call the same `assign`, which is a pure function."""
     made = {}
 
-    def assign_once(previous, weights, policy, kind, loans):
-        key = previous, tuple(weights.items()), policy, kind, tuple(loans.items())
+    def assign_once(previous, weights, policy, loans):
+        key = previous, tuple(weights.items()), policy, tuple(loans.items())
         if key not in made:
-            made[key] = assign(previous, weights, policy, kind, loans)
+            made[key] = assign(previous, weights, policy, loans)
         return made[key]
 
     monkeypatch.setattr(tables, "assign", assign_once)
@@ -68,12 +68,12 @@ def shared_assignments(monkeypatch):
 @pytest.mark.parametrize("seed", [*range(20), 34])
 def test_random_histories_give_the_maps_of_the_full_planner(seed, monkeypatch):
     monkeypatch.setattr(planning, "STEP_WORK", 1e9)
-    rng, kind = Random(seed), AssignmentKind.SLOTS if seed % 10 else AssignmentKind.RING
+    rng = Random(seed)
     listed, made, now_s = {}, ClusterMap("c", 1, 0), 0.0
     for step in range(100):
         now_s += rng.uniform(0.3, 1.7)
         if step % 70 == 0:  # an election
-            planners = WholePlanner(kind, usage_of=usage_of), FullPlanner(kind, usage_of)
+            planners = WholePlanner(usage_of=usage_of), FullPlanner(usage_of)
             servers = [replace(each, weight=each.weight or 1.0) for each in made.servers]
             given = {"weigh": True, "unreported": {each.address for each in servers}}
         else:

@@ -4,7 +4,6 @@ from typing import Any
 
 import pytest
 
-from center.core.assignment import AssignmentKind
 from center.core.weights import ramped_weight
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
 from libevrpc.cluster.usage import Usage
@@ -145,10 +144,9 @@ def test_a_service_keeps_its_slots_when_it_comes_to_share_its_servers_with_anoth
     assert [table.services for table in newest.tables] == [("v.V", "x.X"), ("y.Y",), ("z.Z",)]
 
 
-def test_the_same_input_gives_the_same_plan_also_by_ring() -> None:
-    for kind in AssignmentKind:
-        made = [plan(WholePlanner(kind), EMPTY, entry("a"), entry("b")) for _ in range(2)]
-        assert made[0] == made[1]
+def test_the_same_input_gives_the_same_plan() -> None:
+    made = [plan(WholePlanner(), EMPTY, entry("a"), entry("b")) for _ in range(2)]
+    assert made[0] == made[1]
 
 
 def weights(made: ClusterMap) -> list[float]:

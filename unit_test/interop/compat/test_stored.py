@@ -6,12 +6,14 @@ import json
 import queue
 import shutil
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 
 import pytest
 
+from center import record_format
 from center.embed import CenterNode
 from center.store import Store
 from libevrpc import HttpRegistry, RpcClient, RpcServer, testing
@@ -23,6 +25,7 @@ from libevrpc.gen import internal_pb2
 from unit_test.interop.compat.write_stored import (
     CENTERS,
     CENTERS_TARGET,
+    HOSTS,
     REGISTRY,
     REGISTRY_TARGET,
     SERVER,
@@ -105,6 +108,28 @@ def test_a_record_with_patches_opens(folder: str, tmp_path: Path) -> None:
     servers = [(each.address, each.weight, each.tags) for each in part.servers]
     assert servers == [("127.64.95.3:1", 2.0, ("blue",)), ("127.64.95.2:1", 1.0, ())]
     assert list(part.tables[0].owners[::2]) == [0, 1, 0, 0]
+
+
+@pytest.mark.parametrize("stored", ["stored_ring"], indirect=True)
+def test_a_leader_takes_over_the_slots_that_a_ring_assigned(stored: Path) -> None:
+    """A center of 0.5.0 with `assignment = ring` wrote this record of three equal servers."""
+
+    def owners() -> bytes:
+        _, record = record_format.decode((stored / "record").read_bytes())
+        return record.map.state().tables["Foo"].owners[::2]
+
+    before = owners()
+    assert Counter(before) == {0: 165, 1: 188, 2: 159}
+    (listed := stored / "centers_list").write_text(f"1 {HOSTS[0]} 8898 8899\n")
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(CenterNode(1, listed, data_dir=str(stored), in_process=True))
+        for port in (9995, 9996, 9997):
+            server = RpcServer(f"{HOSTS[0]}:{port}", registry=CENTERS_TARGET, state_dir=str(stored))
+            server.add_object(Foo())
+            stack.enter_context(server)
+        wait_until(lambda: sorted(Counter(owners()).values()) == [170, 171, 171])
+        moved_from = [old for old, new in zip(before, owners(), strict=True) if old != new]
+    assert moved_from in ([1] * 17, [1] * 18)
 
 
 @pytest.mark.parametrize("target", [CENTERS_TARGET, REGISTRY_TARGET], ids=["map", "list"])
