@@ -1,8 +1,8 @@
 """Encode and decode the file in which a center stores its record.
 
 A file begins with MAGIC, one byte for the format, and the big-endian CRC-32 of that byte and the
-rest of the file. In format 2, which a clean stop leaves, the rest is a snapshot in msgpack. In
-format 3, which a running center writes, the rest is a series of frames:
+rest of the file. In format 2, which is only read, the rest is a snapshot in msgpack. In format 3,
+which a center writes, the rest is a series of frames:
 
     4 bytes   FRAME_MARK
     4 bytes   the frame's offset in the file, big-endian
@@ -14,9 +14,9 @@ format 3, which a running center writes, the rest is a series of frames:
 An unreadable last frame is dropped, because a crash can tear a write that was not yet
 acknowledged. Later damage to the end of the file looks the same.
 
-Releases that read only format 2 compare the checksum in the head with the whole file before they
-look at the version. To be refused by them as newer, a growing file needs a constant checksum. So
-each frame ends with the CRC-32 of all before it, which makes the CRC-32 of the whole RESIDUE.
+The checksum in the head covers the whole file in every format, which tells a newer format from
+damage. A growing file needs a constant checksum, so each frame ends with the CRC-32 of all before
+it, which makes the CRC-32 of the whole RESIDUE.
 """
 
 import struct
@@ -30,18 +30,10 @@ import msgpack
 from center.core.record import PATCHES_BYTES_MAX, RECORD_MAX, MapRecord, Patch, Record
 from libevrpc.errors import ConfigError, ProtocolError
 
-__all__ = [
-    "decode",
-    "encode_change",
-    "encode_frame",
-    "encode_journal",
-    "encode_snapshot",
-    "is_journal",
-    "patches_between",
-]
+__all__ = ["decode", "encode_change", "encode_frame", "encode_journal", "patches_between"]
 
 MAGIC = b"evrpc-center"
-SNAPSHOT_FORMAT, JOURNAL_FORMAT = 2, 3
+JOURNAL_FORMAT = 3
 """A file of a newer format may contain promises that this version does not understand, so the
 center refuses to start."""
 CRC_BYTES = 4
@@ -56,12 +48,6 @@ FRAME_HEAD = struct.Struct(">4sII")
 frame even behind a damaged one."""
 CHANGE_BYTES_MAX = 2 * PATCHES_BYTES_MAX
 """No appended frame is longer, so more unreadable bytes are not one torn write."""
-
-
-def encode_snapshot(center_id: int, record: Record) -> bytes:
-    """Return a file of format 2, which all releases read."""
-    body: bytes = msgpack.packb(_pack(center_id, record))
-    return MAGIC + bytes([SNAPSHOT_FORMAT]) + _checksum(SNAPSHOT_FORMAT, body) + body
 
 
 def encode_journal(center_id: int, record: Record) -> bytes:
@@ -84,11 +70,6 @@ def encode_change(offset: int, record: Record, patches: tuple[Patch, ...]) -> by
     return encode_frame(offset, msgpack.packb([record.accepted_epoch, record.committed, steps]))
 
 
-def is_journal(content: bytes) -> bool:
-    """Return whether a file is of format 3."""
-    return content.startswith(JOURNAL_HEAD)
-
-
 def decode(content: bytes) -> tuple[int, Record]:
     """Return the center's id and its record, without the change of a torn last frame.
 
@@ -96,7 +77,8 @@ def decode(content: bytes) -> tuple[int, Record]:
         ProtocolError: the file is damaged.
         ConfigError: it is of a newer format.
     """
-    snapshot, *changes = _frame_bodies(content) if is_journal(content) else [_only_body(content)]
+    has_frames = content.startswith(JOURNAL_HEAD)
+    snapshot, *changes = _frame_bodies(content) if has_frames else [_only_body(content)]
     try:
         center_id, record = _unpack(msgpack.unpackb(snapshot))
         for change in changes:

@@ -16,13 +16,10 @@ from typing import Protocol
 
 from center import record_format
 from center.core.record import Record
-from libevrpc.errors import ConfigError, ProtocolError, UsageError
-from libevrpc.observe.failures import get_logger
+from libevrpc.errors import ConfigError, ProtocolError
 from libevrpc.system import system
 
 __all__ = ["Files", "Journal", "Loaded", "Store"]
-
-log = get_logger(__name__)
 
 RECORD_BYTES_MAX = 64 << 20
 """Length of the largest file that is read."""
@@ -84,16 +81,16 @@ class Journal:
         self._folder = folder
         self._center_id = center_id
         self._replayed_max = replayed_max
-        self._record: Record | None = None  # None: the file is not of format 3
-        # False after a start or a failure, when the file may end with a torn frame. Linux may also
-        # drop the pages of a failed sync and let the next sync succeed.
-        self._may_append = False
+        # The record to which a change may be appended. None after a start or a failure, when the
+        # file may end with a torn frame. Linux may also drop the pages of a failed sync and let the
+        # next sync succeed.
+        self._stored: Record | None = None
         self._length = self._length_max = self._patches = 0
 
     def load(self) -> Loaded:
         """Read the record; see `Store.load`."""
         path = self._folder / RECORD_NAME
-        self._record, self._may_append = None, False
+        self._stored = None
         try:
             content = self._read_durably()
             if content is None:
@@ -112,8 +109,6 @@ class Journal:
                 f"data folder {self._folder} belongs to center {center_id}, this is center "
                 f"{self._center_id}; set data_dir"
             )
-        if record_format.is_journal(content):
-            self._record = record
         return Loaded(record)
 
     def _read_durably(self) -> bytes | None:
@@ -126,25 +121,13 @@ class Journal:
 
     def write(self, record: Record) -> None:
         """Append the change to `record` if possible, or else write a snapshot."""
-        stored = self._record if self._may_append else None
-        self._record, self._may_append = record, False
+        stored, self._stored = self._stored, None
         if stored is None or not self._append_change(stored, record):
             content = record_format.encode_journal(self._center_id, record)
             self._replace(content)
             self._length, self._patches = len(content), 0
             self._length_max = len(content) + CHANGES_BYTES_MAX
-        self._may_append = True
-
-    def finish(self) -> None:
-        """Leave the last record in format 2, which earlier releases read."""
-        record, self._record = self._record, None
-        if record is not None:
-            self.write_snapshot(record)
-
-    def write_snapshot(self, record: Record) -> None:
-        """Replace the file by one of format 2, to which nothing can be appended."""
-        self._record = None
-        self._replace(record_format.encode_snapshot(self._center_id, record))
+        self._stored = record
 
     def _append_change(self, stored: Record, record: Record) -> bool:
         """Append one frame; return False if a snapshot is needed."""
@@ -209,19 +192,8 @@ class Store:
         self.close()
 
     def close(self) -> None:
-        """Compact the record to format 2, and unlock the folder. Any number of times."""
-        if self._lock_fd < 0:
-            return
-        try:
-            if os.fstat(self._lock_fd).st_nlink:  # else the folder may be another process's by now
-                self._journal.finish()
-        except (OSError, UsageError) as exc:  # the latter: the map is too large
-            log.warning(
-                "the record in %s was not compacted, so libevrpc 0.2.0 may refuse it: %s",
-                self._folder,
-                exc,
-            )
-        finally:
+        """Unlock the folder. Any number of times."""
+        if self._lock_fd >= 0:
             self._files.close()
             os.close(self._lock_fd)
             self._lock_fd = -1

@@ -207,7 +207,7 @@ class Disk:
         Args:
             lands: only the process ends, and its write lacks at most the last sync. Otherwise the
                 machine loses power at any step.
-            stopping: the process was asked to stop, so it also compacts the record.
+            stopping: the process was asked to stop, so with `lands` its write is completed.
 
         Raises:
             Violation: of I15.
@@ -220,11 +220,9 @@ class Disk:
 
         writing, self._writing = self._writing, None
         self._files.fails_at = lambda step: self._fails_at(step) or ends_at(step)
-        with suppress(OSError):
-            if writing is not None:
+        if writing is not None:
+            with suppress(OSError):
                 self._journal.write(writing.record)
-            if stopping:
-                self._journal.finish()
         self._files.fails_at = lambda step: False
         if not lands:
             self._files.lose_power()
@@ -247,11 +245,6 @@ class Disk:
     # The operator ---------------------------------------------------------------------------
 
     @property
-    def has_journal(self) -> bool:
-        """Whether the record is of format 3."""
-        return record_format.is_journal(self._files.content or b"")
-
-    @property
     def lost_state(self) -> bool:
         """Whether the center may have promised or stored something that is not here."""
         record = self.record
@@ -261,7 +254,7 @@ class Disk:
 
     def restore(self, record: Record | None) -> None:
         """Replace the record by that of an earlier copy. Not while a process runs."""
-        content = None if record is None else record_format.encode_snapshot(OWNER, record)
+        content = None if record is None else record_format.encode_journal(OWNER, record)
         self._files = SimulatedFiles(self._damage_rng, content)
         self.record, self.torn = record, False
 

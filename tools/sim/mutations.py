@@ -232,7 +232,7 @@ def uncommitted_cluster_id_counts(before):
     return property(lambda self: self.durable.cluster_id)
 
 
-# The record's file, and earlier versions ----------------------------------------------------------
+# The record's file, and patches -------------------------------------------------------------------
 
 
 @planted(0, "I15", "a frame is acknowledged before its sync", Journal, "_append")
@@ -248,8 +248,10 @@ def torn_frame_is_damage(before):
 @planted(47, "I15", "a frame is appended behind a torn one", Journal, "write")
 def append_after_a_failure(before):
     def write(self, record):
-        self._may_append = True
-        before(self, record)
+        try:
+            before(self, record)
+        finally:
+            self._stored = record
 
     return write
 

@@ -10,7 +10,7 @@ from fuzz.records import sample_records
 
 from center import store as store_module
 from center.core.record import MapRecord
-from center.record_format import CHANGE_BYTES_MAX, decode, encode_journal, encode_snapshot
+from center.record_format import CHANGE_BYTES_MAX, decode, encode_journal
 from center.store import Loaded, Store
 from libevrpc.errors import ProtocolError
 
@@ -65,7 +65,7 @@ def test_commit_marks_and_promises_are_small(copies):
     assert len(copies[-1]) - len(copies[-2]) == len(copies[-2]) - len(copies[-3]) == 20
 
 
-def test_earlier_releases_see_a_newer_format_with_a_right_checksum(copies):
+def test_the_checksum_in_the_head_stays_right_while_the_file_grows(copies):
     for content in copies:
         assert content[12] == 3
         assert content[13:17] == zlib.crc32(content[12:13] + content[17:]).to_bytes(4, "big")
@@ -147,21 +147,11 @@ def test_a_snapshot_follows_a_failed_sync(store, path, monkeypatch):
     assert path.read_bytes() == encode_journal(1, LAST)
 
 
-def test_a_clean_stop_leaves_format_2(store, path, copies):
+def test_a_stop_leaves_the_record_as_it_is_and_unlocks_the_folder(store, path, copies):
     store.close()
-    assert path.read_bytes() == encode_snapshot(1, LAST)
-    path.write_bytes(copies[-1][:-1])  # as after a crash
-    with Store(path.parent, 1) as again:
-        again.load()
-    assert path.read_bytes() == encode_snapshot(1, RECORDS[-2])
-
-
-def test_a_stop_on_a_failing_disk_keeps_the_record(store, path, copies, monkeypatch, caplog):
-    monkeypatch.setattr(os, "fdatasync", fail)
-    store.close()
-    assert "not compacted" in caplog.text
-    Store(path.parent, 1).close()
     assert path.read_bytes() == copies[-1]
+    with Store(path.parent, 1) as again:
+        assert again.load() == Loaded(LAST)
 
 
 def test_a_deleted_folder_fails_the_write(store, path):

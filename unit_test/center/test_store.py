@@ -9,7 +9,7 @@ import pytest
 
 from center import store as store_module
 from center.core.record import MapRecord, Record
-from center.record_format import encode_journal, encode_snapshot
+from center.record_format import CRC_BYTES, FRAME_HEAD, HEAD_BYTES, MAGIC, encode_journal
 from center.store import Loaded, Store
 from libevrpc.errors import ConfigError
 
@@ -138,7 +138,21 @@ def test_a_foreign_file_is_damage(tmp_path: Path, content: bytes) -> None:
         assert "not a record of a center" in store.load().damaged
 
 
-@pytest.mark.parametrize("encode", [encode_snapshot, encode_journal])
+def encode_format_2(center_id: int, record: Record) -> bytes:
+    """Return the snapshot of a journal's first frame as a file of format 2."""
+    body = encode_journal(center_id, record)[HEAD_BYTES + FRAME_HEAD.size : -CRC_BYTES]
+    return MAGIC + b"\2" + zlib.crc32(b"\2" + body).to_bytes(CRC_BYTES, "big") + body
+
+
+def test_a_file_of_format_2_opens_and_the_next_write_replaces_it(tmp_path: Path) -> None:
+    (tmp_path / "record").write_bytes(encode_format_2(1, RECORD))
+    with Store(tmp_path, 1) as store:
+        assert store.load().record == RECORD
+        store.write(RECORD)
+    assert (tmp_path / "record").read_bytes() == encode_journal(1, RECORD)
+
+
+@pytest.mark.parametrize("encode", [encode_format_2, encode_journal])
 def test_any_torn_or_flipped_byte_of_a_snapshot_is_damage(tmp_path: Path, encode) -> None:
     with Store(tmp_path, 1) as store:
         path = tmp_path / "record"
@@ -178,9 +192,9 @@ def test_the_body_is_msgpack_behind_magic_version_and_checksum(tmp_path: Path) -
     with Store(tmp_path, 3) as store:
         store.write(Record())
     content = (tmp_path / "record").read_bytes()
-    assert content[:13] == b"evrpc-center\x02"
+    assert content[:13] == b"evrpc-center\x03"
     assert content[13:17] == zlib.crc32(content[12:13] + content[17:]).to_bytes(4, "big")
-    assert msgpack.unpackb(content[17:]) == [3, "", 0, None, False, "", 0, False]
+    assert msgpack.unpackb(content[29:-4]) == [3, "", 0, None, False, "", 0, False]
 
 
 @pytest.mark.parametrize(
