@@ -72,10 +72,9 @@ def listing(addresses):
 
 
 @pytest.fixture
-def chain(center, tmp_path, monkeypatch, request):
+def chain(center, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "uvloop", None)
-    edition = getattr(request, "param", "0.3")
-    with Chain(tmp_path, f"center://{center.address}", listing, edition=edition) as made:
+    with Chain(tmp_path, f"center://{center.address}", listing) as made:
         yield made
 
 
@@ -84,15 +83,7 @@ def within_limit(world, holds):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("chain", "incident"),
-    [
-        *(("0.3", each) for each in (*INCIDENTS, "late_hop")),
-        ("0.4", "stale_token"),
-        ("0.4", "overload"),
-    ],
-    indirect=["chain"],
-)
+@pytest.mark.parametrize("incident", [*INCIDENTS, "late_hop"])
 def test_an_incident_is_filed_under_its_cause_alone(world, center, chain, incident):
     chain.shop()
     world.advance(5)

@@ -54,7 +54,7 @@ def test_a_trace_is_replayed(tmp_path, capsys):
     trace, rng = tmp_path / "trace", Random(0)
     trace.write_text("\r\n".join(str(rng.randrange(15)) for _ in range(30_000)), "utf-8-sig")
     # From Python 3.14 on, a pool starts a fork server, which must not outlive this test.
-    command = [sys.executable, "-m", skew.__name__, "--servers", "4", "--seeds", "1"]
+    command = [sys.executable, skew.__file__, "--servers", "4", "--seeds", "1"]
     row = json.loads(subprocess.check_output([*command, "--trace", trace], cwd=ROOT))
     assert row["calls"] == 30_000
     assert row["busiest"]["defaults"] < row["busiest"]["fixed"]

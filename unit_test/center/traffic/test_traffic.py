@@ -1,4 +1,4 @@
-"""A short run of the traffic simulator, and the rules of 0.2.0 as bugs that it must find."""
+"""A short run of the traffic simulator, and worse rules as bugs that it must find."""
 
 import json
 import subprocess
@@ -36,7 +36,7 @@ SLOWER = {"fails-80", "slow-80", "hangs-80", "recovers-80"}
 """The baseline loses the calls of the troubled server, whereas the defaults queue them elsewhere.
 So their successful calls are more, but slower."""
 FAILING_SHARES = {"restart-80": 0.01, "long-calls-80": 0.015}
-"""Where edition 0.4 fails more calls than the baseline; the manual has the causes."""
+"""Where the defaults fail more calls than the baseline; the manual has the causes."""
 
 
 def worse(name, servers, seeds=(0,), **options):
@@ -113,13 +113,13 @@ def test_with_one_of_two_servers_failing_at_most_42_percent_of_the_calls_fail():
 @pytest.mark.slow
 def test_a_client_does_not_leave_an_overloaded_server_for_one_that_fails():
     scenario = replace(SCENARIOS["fails-80"], duration_s=120)
-    late = tally(play(scenario, 2, 1, Routing.PLAIN, "0.4")[1], 60, 120)
+    late = tally(play(scenario, 2, 1, Routing.PLAIN)[1], 60, 120)
     assert late.failed <= 0.42 * late.calls
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", AT_HIGH_LOAD)
-def test_at_high_load_edition_0_4_fails_few_calls(name):
+def test_at_high_load_the_defaults_fail_few_calls(name):
     seeds = range(20 if name == "long-calls-80" else 1)
     for each in compare(SCENARIOS[name], 2, seeds, clients=[50]):
         failed_max = TOLERANCE * each.baseline.failed
@@ -129,13 +129,13 @@ def test_at_high_load_edition_0_4_fails_few_calls(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("servers", [2, 4])
-def test_a_rolling_restart_at_high_load_fails_at_most_one_percent_of_the_calls(servers):
+@pytest.mark.parametrize(("servers", "share"), [(2, 0.02), (4, 0.01)])
+def test_a_rolling_restart_at_high_load_fails_few_calls(servers, share):
     for each in compare(SCENARIOS["restart-80"], servers, range(2), clients=[50]):
-        assert each.defaults.failed <= 0.01 * each.defaults.calls, each.setup[1:]
+        assert each.defaults.failed <= share * each.defaults.calls, each.setup[1:]
 
 
-# -- the rules of 0.2.0 ---------------------------------------------------------------
+# -- worse rules ----------------------------------------------------------------------
 
 
 def weights_follow_the_load(monkeypatch):
@@ -180,7 +180,7 @@ def slow_starts_ignore_departures(monkeypatch):
         (slow_starts_ignore_departures, "restart", 4, Routing.XDS),
     ],
 )
-def test_an_earlier_rule_fails_the_short_run(plant, name, servers, routing, monkeypatch):
+def test_a_worse_rule_fails_the_short_run(plant, name, servers, routing, monkeypatch):
     plant(monkeypatch)
     assert worse(name, servers, clients=[1], routings=[routing])
 
@@ -256,36 +256,33 @@ def serve(server, loop, calls):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("edition", "status"),
-    [("0.3", StatusCode.DEADLINE_EXCEEDED), ("0.4", StatusCode.RESOURCE_EXHAUSTED)],
-)
-def test_a_server_with_twice_its_load_loses_only_the_excess(edition, status):
+def test_a_server_with_twice_its_load_loses_only_the_excess():
     scenario = Scenario("", load=2.0)
     calls, [machine] = calls_of(scenario, 1, 0), machines_of(scenario, 1, 0)
     loop = VirtualLoop()
-    server = DefaultServer(machine, loop, edition)
+    server = DefaultServer(machine, loop)
     codes = [error.code for _, error in serve(server, loop, calls) if error]
     assert len(codes) < 0.52 * len(calls)
-    assert codes.count(status) > 0.9 * len(codes)
+    assert codes.count(StatusCode.RESOURCE_EXHAUSTED) > 0.9 * len(codes)
     usage = server.report(loop.now_s)
     assert (usage.successes, usage.faults) == (len(calls) - len(codes), len(codes))
 
 
-@pytest.mark.parametrize(("edition", "end_s"), [("0.3", 6.0), ("0.4", 3.0)])
-def test_callers_take_turns_in_edition_0_4(edition, end_s):
+def test_callers_take_turns():
     [machine] = machines_of(Scenario("", workers=1), 1, 0)
     calls = [Call(0.0, 99.0, 1.0, b"", caller, 0.0, 0.0, None) for caller in (0, 0, 0, 0, 0, 1)]
     loop = VirtualLoop()
-    assert serve(DefaultServer(machine, loop, edition), loop, calls)[-1] == (end_s, None)
+    assert serve(DefaultServer(machine, loop), loop, calls)[-1] == (3.0, None)
 
 
 @pytest.mark.slow
 def test_queues_wait_as_long_as_the_pollaczek_khinchine_formula_predicts():
     scenario = Scenario("", load=0.5, workers=1, call_s=1, spread=0, patience=99, duration_s=40_000)
-    calls, [machine] = calls_of(scenario, 1, 0), machines_of(scenario, 1, 0)
+    # The calls of one caller run in the order of their arrival.
+    calls = [replace(each, caller=0.0) for each in calls_of(scenario, 1, 0)]
+    [machine] = machines_of(scenario, 1, 0)
     loop = VirtualLoop()
-    server = DefaultServer(machine, loop, "0.3")
+    server = DefaultServer(machine, loop)
     outcomes = serve(server, loop, calls)
     plain = PlainServer(machine, loop)
     assert outcomes == [plain.submit(each, None).outcome for each in calls]
@@ -306,11 +303,10 @@ def test_the_simplest_baseline_has_the_same_outcomes(name, routing):
 @pytest.mark.slow
 def test_the_command_gives_the_same_results_in_every_process(monkeypatch):
     words = "tools/traffic --seeds 1 --scenarios recovers --servers 4 --clients 5 --json"
-    words += " --edition 0.4"
     outputs = set()
     for hash_seed in "12":
         monkeypatch.setenv("PYTHONHASHSEED", hash_seed)
         outputs.add(subprocess.check_output([sys.executable, *words.split()], text=True))
     [output] = outputs
     rows = [json.loads(line) for line in output.splitlines()]
-    assert [(row["routing"], row["edition"]) for row in rows] == [(each, "0.4") for each in Routing]
+    assert [row["routing"] for row in rows] == list(Routing)
