@@ -192,6 +192,7 @@ class _GroupFaults:
     """The faults of a group, to compare each of its servers with.
 
     Attributes:
+        usual_share: the share of a healthy server's calls that are faults.
         bearable: the factor for all failing servers at which the others reach FULL_LOAD, up to 1.
         overloaded: a server that has its whole weight is full and fails calls.
     """
@@ -200,8 +201,7 @@ class _GroupFaults:
         called = [each.evidence for each in group if each.evidence.calls >= 1.0]
         self._calls = math.fsum(each.calls for each in called)
         self._faults = math.fsum(each.faults for each in called)
-        self._fault_share = _lower_quartile([each.fault_share for each in called])
-        self._error_share = _lower_quartile([each.errors / each.calls for each in called])
+        self.usual_share = _lower_quartile([each.fault_share for each in called])
         self.bearable = self._bearable(group)
         trusted = (each.evidence for each in group if each.health.value == 1.0)
         self.overloaded = any(
@@ -223,23 +223,19 @@ class _GroupFaults:
     def health_of(self, own: Evidence) -> float:
         """Return the factor that a server's faults call for, whether or not they are chance."""
         share = own.fault_share
-        usual = self.usual_share(own)
+        usual = self.usual_share
         # The share of the calls that fail here and would succeed at a healthy server.
         excess = (share - usual) / (1.0 - usual) if share > usual else 0.0
         health = (1.0 - excess) / (1.0 - excess + FAULT_PENALTY * excess)
         return 1.0 if health * DEAD_BAND > 1.0 else _limited(health)
-
-    def usual_share(self, own: Evidence) -> float:
-        """Return the share of a healthy server's calls that `own` would count as faults."""
-        return self._fault_share if own.reports_faults else self._error_share
 
     def stands_out(self, own: Evidence) -> bool:
         """Return whether a server fails more calls than the others, beyond chance."""
         other_calls = self._calls - own.calls
         if own.faults < FAULTS_MIN or other_calls < CALLS_MIN:
             return False
-        other_share = max((self._faults - own.faults) / other_calls, self.usual_share(own))
-        if own.fault_share < FAULT_FACTOR_MIN * self.usual_share(own):
+        other_share = max((self._faults - own.faults) / other_calls, self.usual_share)
+        if own.fault_share < FAULT_FACTOR_MIN * self.usual_share:
             return False
         # The arcsine of a share's root has the variance 1 / (4 n), whatever the share is.
         difference = _arcsine(own.faults / own.calls) - _arcsine(other_share)
@@ -285,7 +281,7 @@ def _rate_health(server: Rating, group: _GroupFaults, now_s: float) -> None:
     if wanted < 1.0:
         health.reason = (
             f"has failed {own.fault_share:.0%} of its recent calls,"
-            f" and healthy servers {group.usual_share(own):.0%}"
+            f" and healthy servers {group.usual_share:.0%}"
         )
     if own.last.errors >= own.last.successes or health.value == FACTOR_MIN:
         own.forget_cost()  # the load of hanging calls would delay the return after a recovery
@@ -318,7 +314,7 @@ class _GroupCosts:
         weight = math.fsum(each.configured * each.factor for each in group)
         self.mean_factor = weight / math.fsum(each.configured for each in group)
         self._variance = median_low([each.evidence.variance for each in measured] or [1.0])
-        self.others = len(measured) - 1
+        self._others = len(measured) - 1
 
     def speed_of(self, server: Rating, median: Rating) -> float:
         """Return the median cost divided by the server's.
@@ -332,7 +328,7 @@ class _GroupCosts:
 
     def chance(self, server: Rating, median: Rating) -> float:
         """Return the factor by which `speed_of` may differ from 1 for equal servers."""
-        variance = 1 / server.evidence.ended + 1 / (median.evidence.ended * self.others)
+        variance = 1 / server.evidence.ended + 1 / (median.evidence.ended * self._others)
         return math.exp(min(10.0, DEVIATIONS * math.sqrt(self._variance * variance)))
 
 
@@ -390,10 +386,8 @@ def _follow_cost(
         server.balanced_s = now_s
     chance = group.chance(server, median)
     threshold = max(DEAD_BAND, chance)
-    # A server of an earlier version may be fast because it fails.
-    is_credible = taker.evidence.reports_faults or (taker is median and group.others > 1)
     is_busier = _is_busier(giver, taker, threshold if factor.value == 1.0 else DEAD_BAND)
-    if is_credible and is_busier and _ratio(speed, 1.0) > threshold:
+    if is_busier and _ratio(speed, 1.0) > threshold:
         factor.notice(now_s)
     else:
         factor.differs = False

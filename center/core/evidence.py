@@ -68,8 +68,7 @@ class Evidence:
         batch_costs: the work per call in the latest BATCHES.
         batch_work_s, batch_calls: the sums of the next batch.
         variance: the variance of a call's cost, relative to the square of the mean cost.
-        calls, errors, faults: the sums of `Usage` over FAULT_MEMORY. All errors of a server of an
-            earlier version count as faults.
+        calls, faults: the sums of `Usage` over FAULT_MEMORY.
         calls_to_recover: after this many more calls without a fault, the faults are forgotten.
         fault_s: when the last report with a fault was added.
     """
@@ -86,7 +85,6 @@ class Evidence:
     batch_calls: float = 0.0
     variance: float = 1.0
     calls: float = 0.0
-    errors: float = 0.0
     faults: float = 0.0
     calls_to_recover: float = 0.0
     fault_s: float = -math.inf
@@ -134,12 +132,10 @@ class Evidence:
 
     def _add_faults(self, usage: Usage, elapsed_s: float) -> None:
         ended = usage.successes + usage.errors
-        faults = usage.errors if usage.faults is None else usage.faults
         kept = FAULT_MEMORY.kept(ended, elapsed_s)
         self.calls = self.calls * kept + ended
-        self.errors = self.errors * kept + usage.errors
-        self.faults = self.faults * kept + faults
-        if faults:
+        self.faults = self.faults * kept + usage.faults
+        if usage.faults:
             self.fault_s = self.last_s
             self.calls_to_recover = MISSING_FAULTS * self.calls / self.faults
         else:
@@ -155,8 +151,3 @@ class Evidence:
     def fault_share(self) -> float:
         """The share of the calls that were faults."""
         return self.faults / self.calls if self.faults else 0.0
-
-    @property
-    def reports_faults(self) -> bool:
-        """Whether the server reports its faults apart from its callers' mistakes."""
-        return self.last.faults is not None

@@ -359,7 +359,7 @@ class Weights:
         self._use(known, self._ramped(known))
 
     def approximate_shares(self) -> None:
-        """Give servers with a share the weight that amounts to it, for keys and earlier clients.
+        """Give servers with a share the weight that amounts to it, which calls with keys follow.
 
         A server has one weight for all its services: the smallest that one of them calls for.
         """

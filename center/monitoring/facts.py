@@ -126,7 +126,7 @@ def _own_view(own: Sequence[Seen], servers: int) -> Iterator[str]:
     addresses = sorted({each.address for each in own})
     if servers > 1 and own:
         yield f"It affects {len(addresses)} of {servers} servers: {listed(addresses)}."
-    # Stuck handlers, and all findings of 0.4.0, have only a text.
+    # The findings of stuck handlers have only a text.
     if told := next((each for each in own if not each.finding.cause), None):
         yield f"At {told.address}: " * (len(addresses) > 1) + told.finding.text
     by_cause = grouped((e.finding for e in own if e.finding.cause), lambda each: each.cause)
@@ -164,9 +164,6 @@ def _callers_views(callers: Sequence[Seen], names_servers: bool) -> Iterator[str
     ranked = sorted(by_name.items(), key=lambda each: (-_count(each[1]), each[0]))
     for name, all_findings in ranked[:2]:
         usual = max(all_findings, key=lambda each: (each.cause != Cause.SLOW, each.count))
-        if not usual.cause:
-            yield f"Seen by {name}: {usual.text}."
-            continue
         findings = [each for each in all_findings if each.cause == usual.cause]
         age_s = min(each.digest.age_s for each in groups[name])
         when = f" as of {ago(age_s)}" * (age_s >= _LATE_REPORT_S)

@@ -13,7 +13,6 @@ from center.monitoring.pacing import paced
 from center.monitoring.recent import Recent
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.findings import DIGEST_BYTES_MAX
-from libevrpc.cluster.reporting import ReportPolicy
 from libevrpc.cluster.slot_loads import SlotLoads
 from libevrpc.cluster.usage import RecentCalls, Usage
 from libevrpc.encoding.protobufs import DECODE_ERRORS
@@ -33,9 +32,6 @@ RECENT_NUMBERS = len(RecentCalls._fields)
 """Of each service in a report's `recent_calls`."""
 SLOT_LOADS_BYTES_MAX = 32 * 1024
 """Longer `slot_loads` are dropped. The most services, with the longest names, need half of it."""
-_RATE_MAX = 1e9
-"""No server has more calls a second. Sums and squares of such rates stay finite."""
-_USUAL_SPAN_S = ReportPolicy().period_s
 _NO_REPORT = -math.inf, b""
 _NO_FIGURES = "address", "services", "tags", "session", "cluster_id", "epoch", "version"
 
@@ -58,9 +54,8 @@ class _Fetched:
 class Figures:
     """The newest report of each server, without its names. Thread-safe.
 
-    Figures are not part of the map, which would change every second. Nor do they pass the links
-    between centers: a center of an earlier version would reject reports with more fields. They
-    stay encoded, which takes a tenth of the memory.
+    Figures are not part of the map, which would change every second. They stay encoded, which takes
+    a tenth of the memory.
 
     Args:
         expiry_s: older figures are not shown: the server is silent, or reports to another center.
@@ -117,13 +112,10 @@ class Figures:
         """Return the newest usage of a server; None if it is unknown, too old or invalid."""
         if (found := self._newest(address)) is None or not 0.0 <= found.load < math.inf:
             return None
-        load = min(1.0, found.load)
-        if not (span_s := found.span_s):
-            return _usage_from_rates(found, load)
-        errors, faults = found.errors, found.faults
+        span_s, errors, faults = found.span_s, found.errors, found.faults
         if not SPAN_MIN_S <= span_s <= SPAN_MAX_S or faults > errors:
             return None
-        return Usage(span_s, load, found.successes, errors, faults)
+        return Usage(span_s, min(1.0, found.load), found.successes, errors, faults)
 
     def slot_loads_of(self, service: str, address: str) -> SlotLoads | None:
         """Return the newest loads of a service's slots at a server; None like `usage_of`."""
@@ -166,7 +158,7 @@ class Figures:
             if (found := self.of(server.address)) is None:
                 continue
             server.load = min(1.0, found.load)
-            if found.memory_bytes:  # servers of earlier versions send only their load
+            if found.memory_bytes:  # `libevrpc register` cannot measure another program
                 for name in ("cpu", "qps", "memory_bytes", "in_flight", "connections"):
                     setattr(server.figures, name, getattr(found, name))
                 server.figures.load = server.load
@@ -211,14 +203,7 @@ class Figures:
         held, oldest_s = self._own.copy(), monotonic_s() - self._expiry_s
         own = ((address, each[1]) for address, each in held.items() if each[0] > oldest_s)
         self._own_sums = _sums_of(own, served)
-        return [self._own_sums, *(self._sums_in(e, served) for e in self._of_others.values())]
-
-    def _sums_in(self, fetched: _Fetched, served: MapState) -> ServiceSums:
-        if fetched.answer.HasField("sums"):
-            return fetched.answer.sums
-        reports = fetched.reports.items()
-        fresh = ((address, each) for address, (age_s, each) in reports if age_s < self._expiry_s)
-        return _sums_of(fresh, served)
+        return [self._own_sums, *(each.answer.sums for each in self._of_others.values())]
 
     def note_goodbye(self, address: str) -> None:
         """Note that a server has stopped on purpose."""
@@ -233,12 +218,12 @@ def rates_in(report: ReportRequest | None, services: int) -> list[float]:
     """Return the calls and then the errors a second of each service; none if they are invalid."""
     if report is None:
         return []
-    rates = report.service_rates[:] or [report.qps, 0.0]  # an earlier version has only that
+    rates = report.service_rates[:]
     return rates if len(rates) == 2 * services and math.isfinite(sum(rates)) else []
 
 
 def digest_in(report: ReportRequest | None) -> Digest | None:
-    """Return the digest of a report; None if it is invalid, or missing as in one of 0.3.0."""
+    """Return the digest of a report; None if it is invalid or missing."""
     return None if report is None else decode_digest(report.digest)
 
 
@@ -293,17 +278,3 @@ def _sums_of(reports: Iterable[tuple[str, bytes]], served: MapState) -> ServiceS
         calls_per_s=[sum(each[0::2]) for each in by_service.values()],
         errors_per_s=[sum(each[1::2]) for each in by_service.values()],
     )
-
-
-def _usage_from_rates(report: ReportRequest, load: float) -> Usage | None:
-    """Estimate the usage in a report that an earlier version has sent or passed on.
-
-    Version 0.2.0 sends the rates of admitted calls and of errors, and 0.1.0 only the former.
-    """
-    if not report.memory_bytes:  # it is another program, which `libevrpc register` cannot measure
-        return None
-    calls, errors = report.qps, sum(report.service_rates[1::2])
-    if not (0.0 <= calls <= _RATE_MAX and 0.0 <= errors <= _RATE_MAX):
-        return None
-    successes = max(0.0, calls - errors)
-    return Usage(_USUAL_SPAN_S, load, successes * _USUAL_SPAN_S, errors * _USUAL_SPAN_S, None)

@@ -214,7 +214,7 @@ class ClusterView:
         note = "The causes come first." if trouble else "None in the last minute."
         if (silent := len(self._status.servers) - len(self._survey.digests)) > 0:
             note += (
-                f" Servers that send no findings, as those of earlier releases: {silent}."
+                f" Servers that send no findings, as those of `libevrpc register`: {silent}."
                 " Only their callers can name them."
             )
         if left_out := self._survey.witnesses.left_out():

@@ -78,8 +78,6 @@ _NOT_FETCHED = Reasons({}, "no answer from a leader")
 
 
 def _reasons_in(answer: center_pb2.FiguresResponse) -> Reasons:
-    if not answer.HasField("reasons"):
-        return Reasons({}, "the leader is of an earlier version")
     return Reasons(dict(zip(answer.reasons.addresses, answer.reasons.texts, strict=False)))
 
 
@@ -139,12 +137,9 @@ class Survey:
             summaries.append(summary)
         rates = rates_in(report, len(entry.services))
         digest = digest_in(report)
-        # A server of 0.3.0 counts its faults only for all services together, and an older one none.
-        share = min(1.0, report.faults / report.errors) if report and report.errors else 1.0
         for summary, calls, errors in zip(summaries, rates[0::2], rates[1::2], strict=False):
             summary.calls += calls
             summary.errors += errors
-            summary.faults += errors * share if digest is None else 0.0
         if digest is None:
             return
         self.digests.append(Digested(entry, digest))
@@ -321,7 +316,6 @@ class Overview:
         answer = self.figures.own()
         answer.refusals = self._refusals
         reasons = self._own_reasons() if self._snapshot().state is State.LEADING else {}
-        answer.reasons.SetInParent()
         answer.reasons.addresses.extend(reasons.keys())
         answer.reasons.texts.extend(reasons.values())
         answer.moves.extend(self._own_moves())

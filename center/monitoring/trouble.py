@@ -184,7 +184,7 @@ class _Grouping:
         if len(names) > 1 and names >= cluster.callers[service]:
             return True
         enough = FAILURES_MIN * len(refusers)  # Fewer reach only some servers by chance.
-        count = sum(each.finding.count or enough for each in callers)
+        count = sum(each.finding.count for each in callers)
         is_partial = max(each.finding.share for each in callers) < _NEARLY_ALL
         if len(refusers) < len(cluster.servers[service]) and count >= enough and is_partial:
             return True

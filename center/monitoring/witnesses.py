@@ -18,7 +18,7 @@ from center.monitoring.rows import LOST, STOPPED, SUSPECT, services_of, state_of
 from center.monitoring.service_map import Digested, Traffic, arrows_of
 from libevrpc.cluster.findings import SLOWER_FACTOR, USUAL_CALLS_MIN, Kind, duration
 from libevrpc.cluster.usage import RECENT_S
-from libevrpc.gen.center_pb2 import Digest, Finding, MethodSpeed
+from libevrpc.gen.center_pb2 import Digest, Finding
 
 _STARTED, _LOST, _STOPPED = "started", "was lost", "stopped"
 _EFFECTS = {_STARTED: 1, _LOST: -1, _STOPPED: -1, "was drained": -1, "became not ready": -1}
@@ -143,7 +143,11 @@ class Witnesses:
         slow = [(server, each) for server in paced(self.digests) for each in server.digest.slow[:]]
         usual = self._usual_speeds({(each.service, each.method) for _, each in slow})
         for (entry, digest), speed in slow:
-            if text := _why_slow(speed, usual[speed.service, speed.method], digest):
+            usual_s = usual[speed.service, speed.method]
+            if speed.most_above_s >= SLOWER_FACTOR * usual_s:
+                text = f"Most calls of {speed.service}.{speed.method} take over"
+                text += f" {duration(speed.most_above_s)} here,"
+                text += f" and under {duration(usual_s)} at other servers."
                 finding = Finding(kind=Kind.SLOW, text=text)
                 yield Seen("", speed.service, entry.address, finding, digest)
 
@@ -170,8 +174,7 @@ class Witnesses:
             for each in self._departures.get(service, ())
         ]
         for entry, digest in self.servers.get(service, ()):
-            if digest.uptime_s:
-                changes.append(Change(digest.uptime_s, entry.address, _STARTED))
+            changes.append(Change(digest.uptime_s, entry.address, _STARTED))
             if digest.change:
                 changes.append(Change(digest.change_age_s, entry.address, digest.change))
         return changes
@@ -180,9 +183,7 @@ class Witnesses:
     def starts_of(callers: Iterable[Seen]) -> set[Change]:
         """Return the starts of the callers that have reported these findings."""
         return {
-            Change(each.digest.uptime_s, each.address or each.caller, _STARTED)
-            for each in callers
-            if each.digest.uptime_s
+            Change(each.digest.uptime_s, each.address or each.caller, _STARTED) for each in callers
         }
 
     @staticmethod
@@ -230,14 +231,3 @@ def _views_in(server: Digested, finding: Finding) -> list[Seen]:
         return [Seen(finding.service, finding.target, entry.address, finding, digest)]
     services = [finding.service] if finding.service else services_of(entry)
     return [Seen("", each, entry.address, finding, digest) for each in services]
-
-
-def _why_slow(speed: MethodSpeed, usual_s: float, digest: Digest) -> str:
-    """Return how a method is slow, or an empty text. Calls that are always long are not."""
-    takes = f"Most calls of {speed.service}.{speed.method} take over {duration(speed.most_above_s)}"
-    if speed.most_above_s >= SLOWER_FACTOR * usual_s:
-        return f"{takes} here, and under {duration(usual_s)} at other servers."
-    is_of_0_4 = not digest.uptime_s  # Later servers compare with their past by themselves.
-    if is_of_0_4 and speed.most_above_s >= SLOWER_FACTOR * speed.earlier_below_s > 0.0:
-        return f"{takes} here; they used to take under {duration(speed.earlier_below_s)}."
-    return ""

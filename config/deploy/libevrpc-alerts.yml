@@ -26,14 +26,10 @@ groups:
         annotations:
           summary: "{{ $value }} servers of {{ $labels.service }} have crashed or fallen silent"
 
-      # Faults leave out declared exceptions and callers' mistakes. Centers of release 0.3 lack that
-      # metric, so all errors count until one center has it.
+      # Faults leave out declared exceptions and callers' mistakes.
       - alert: LibevrpcServiceErrors
         expr: >
-          (
-            max by (job, service) (avg_over_time(libevrpc_center_service_faults_per_second[5m]))
-            or max by (job, service) (avg_over_time(libevrpc_center_service_errors_per_second[5m]))
-          )
+          max by (job, service) (avg_over_time(libevrpc_center_service_faults_per_second[5m]))
           > 0.05 * max by (job, service) (avg_over_time(libevrpc_center_service_calls_per_second[5m]))
         for: 5m
         labels: {severity: warning}

@@ -16,20 +16,6 @@ from libevrpc.balancing.state import EndpointState
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint
 
-__all__ = [
-    "BALANCERS",
-    "HANDLER_FAULTS",
-    "Balancer",
-    "EndpointState",
-    "LarsBalancer",
-    "P2cBalancer",
-    "RandomBalancer",
-    "RoundRobinBalancer",
-    "VnodeBalancer",
-    "WeightedBalancer",
-    "balancer_named",
-]
-
 SAMPLE_MAX = 10
 """Most candidates that are compared on a retry, or while some endpoints are full."""
 

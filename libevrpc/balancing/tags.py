@@ -1,6 +1,6 @@
 """Reserved tags: what a server announces beside its weight and its own tags. Pure; any thread.
 
-Earlier clients refuse a map with another column, but ignore a tag that they do not know.
+Clients refuse a map with another column, but ignore a tag that they do not know.
 """
 
 import re

@@ -79,7 +79,7 @@ def ask_others(
 def ask_trouble(
     addresses: Iterable[str], given: argparse.Namespace
 ) -> center_pb2.TroubleResponse | None:
-    """Return the trouble by the first of these centers that knows it; those of 0.3.0 do not."""
+    """Return the trouble by the first of these centers that answers."""
     scheme = "http" if registry_tls_mode(client_settings(given)) == "off" else "https"
     for address in addresses:
         with suppress(RpcError), _open_center(address, given, given.timeout) as client:

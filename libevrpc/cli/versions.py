@@ -29,7 +29,7 @@ class Version:
 
     Attributes:
         response: the first one in which it is `described`.
-        digest: of what a server of any release describes, so without the key.
+        digest: of its description without the interface and the key.
         addresses: of the servers that have it.
     """
 
@@ -48,7 +48,7 @@ class Version:
         """Return what can be compared of it."""
         try:
             [service] = read_interface(json.loads(self.described.interface))
-        except ValueError, RecursionError:  # It is not typed, or an earlier release sends none.
+        except ValueError, RecursionError:  # It is not typed, or cannot be described.
             return self.outline()
         return service
 
@@ -76,18 +76,11 @@ class Survey:
 
     def disagreements(self) -> dict[str, list[list[str]]]:
         """Return the addresses of each version, for the services that have several."""
-        found = {}
-        for name, versions in self.versions.items():
-            groups = {id(each): list(each.addresses) for each in versions}
-            for version in versions:
-                # An earlier release sends no interface, which alone is no difference.
-                outline = version.outline()
-                alike = [e for e in versions if e.outline() == outline and e.described.interface]
-                if alike and not version.described.interface:
-                    groups[id(alike[0])] += groups.pop(id(version))
-            if len(groups) > 1:
-                found[name] = list(groups.values())
-        return found
+        return {
+            name: [each.addresses for each in versions]
+            for name, versions in self.versions.items()
+            if len(versions) > 1
+        }
 
 
 def shown_groups(groups: list[list[str]]) -> str:

@@ -216,7 +216,7 @@ def _answer_of(call: ClientCall) -> _Answer:
         timeouts = Errno.TIMED_OUT, system.error_number(errno.ETIMEDOUT)
         is_silent = call.failure and call.failure.errno in timeouts
         return _Failure.SILENT if is_silent else _Failure.CLOSED
-    try:  # An earlier server lacks the method, and counts as one process.
+    try:  # A server of another framework lacks the method, and counts as one process.
         return ProcessesResponse.FromString(b"" if call.reply.error_code else call.reply.payload)
     except DecodeError:
         return ProcessesResponse()

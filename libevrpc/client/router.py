@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from libevrpc.balancing.balancers import Balancer
+from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import EndpointSet, second_transports
 from libevrpc.balancing.faults import is_fault, is_mistake
 from libevrpc.balancing.hangs import HangDetector

@@ -222,7 +222,6 @@ class Owner:
         fences: the fence of each slot that the server serves, and 0 for all others.
         closing: the slots that it has to give up, and has not released yet.
         grant: its own in the newest map, if that has one.
-        is_ignored: the map has its claim, which only the leader of an earlier version leaves there.
         undeclared: the servers that offer the service without declaring its key.
     """
 
@@ -230,7 +229,6 @@ class Owner:
         self.fences = [0] * KEY_SLOTS
         self.closing = 0
         self.grant: Grant | None = None
-        self.is_ignored = False
         self.undeclared: list[str] = []
         self._service = service
         self._address = address
@@ -283,7 +281,6 @@ class Owner:
         rows = [] if table is None else [part.servers[each] for each in table.members]
         found = {row.address: grants_in(row.tags).get(self._service) for row in rows}
         self._grants = {address: grant for address, grant in found.items() if grant}
-        self.is_ignored = any(self._service in claims_in(row.tags) for row in rows)
         self.undeclared = sorted(found.keys() - self._grants) if self._grants else []
         self._owners = []
         if table is not None and self._grants and len(table.owners) == 2 * KEY_SLOTS:

@@ -1,6 +1,6 @@
 """The count of the rounds that found only another cluster, as processes hand it on. Pure.
 
-It has a file of its own, since earlier versions refuse a stored map with a further field.
+It has a file of its own, since the format of a stored map has no room for a further field.
 """
 
 from dataclasses import dataclass

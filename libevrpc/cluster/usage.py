@@ -16,15 +16,14 @@ class Usage(NamedTuple):
         load: the utilisation of the server's scarcest resource, 0..1.
         successes: the calls that returned a result.
         errors: the calls that did not, for any reason.
-        faults: those of the errors that count against the server. It is None for a server of an
-            earlier version, which does not tell them from its callers' mistakes.
+        faults: those of the errors that count against the server.
     """
 
     span_s: float
     load: float
     successes: float
     errors: float
-    faults: float | None
+    faults: float
 
 
 class RecentCalls(NamedTuple):

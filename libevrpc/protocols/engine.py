@@ -23,7 +23,7 @@ EXPIRED = "deadline reached before the handler finished"
 """Text of the error that the server itself sends for a call whose deadline has passed."""
 NOT_SERVED_MARK = b"evrpc-no-service"
 """The payload of the `Reply` for a `NotServedError`. No handler can give an error a payload, and no
-caller sees it. Servers up to 0.3.0 send it only for a whole service, which explains its text."""
+caller sees it."""
 ANY_METHOD = "*"
 """The `method` of a `Callee` that takes the requests for all names that no other one has."""
 NO_DEADLINE_S = 1e9

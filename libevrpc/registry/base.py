@@ -24,7 +24,7 @@ from libevrpc.registry.targets import TLS_SCHEMES, Target
 
 if TYPE_CHECKING:
     from libevrpc.balancing.backoff import Randomness
-    from libevrpc.balancing.balancers import Balancer
+    from libevrpc.balancing.base import Balancer
     from libevrpc.balancing.breaker import BreakerPolicy
     from libevrpc.call.nested import Dependencies
     from libevrpc.config.server_settings import ServerSettings

@@ -11,7 +11,8 @@ import timeit
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
+from libevrpc.balancing.balancers import BALANCERS, balancer_named
+from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.net.addresses import Endpoint

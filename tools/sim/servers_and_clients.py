@@ -12,14 +12,12 @@ from random import Random
 from typing import Any, assert_never
 
 from center.core.events import Dial, DialOutcome, DialResult
+from libevrpc.cluster.centers import Failed, Note, PersistRecord
 from libevrpc.cluster.mapcache import (
     CacheAction,
     DialServers,
-    Failed,
     MapAdopted,
     MapCache,
-    Note,
-    PersistRecord,
     Pull,
     pull_answer,
 )

@@ -5,7 +5,7 @@
 import random
 
 from libevrpc import Endpoint
-from libevrpc.balancing.balancers import Balancer
+from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.slots import SlotTable
 
@@ -56,7 +56,7 @@ def run(seed):
         else:
             key = rng.choice([None, b"hot", rng.randbytes(4)])
             endpoint = balancer._pick_(now_s, key, picked[: rng.choice([0, 0, 1, 2, 3])])
-            print(seed, step, endpoint, balancer._limit_reached_())
+            print(seed, step, endpoint, balancer._limit_reached_().split()[-1:])
             if endpoint:
                 balancer._started_(endpoint, now_s)
                 running.append(endpoint)

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from libevrpc import Endpoint
-from libevrpc.balancing.balancers import Balancer
+from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.keys import EvenOrder
 from libevrpc.balancing.slots import SlotTable, slot_ring

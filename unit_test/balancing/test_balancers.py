@@ -8,16 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libevrpc.balancing.balancers import (
-    BALANCERS,
-    Balancer,
-    EndpointState,
-    P2cBalancer,
-    VnodeBalancer,
-    balancer_named,
-)
+from libevrpc.balancing.balancers import BALANCERS, balancer_named
+from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.balancing.p2c import P2cBalancer, VnodeBalancer
 from libevrpc.balancing.slots import SlotTable
+from libevrpc.balancing.state import EndpointState
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.net.addresses import Endpoint
 

@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
+from libevrpc.balancing.balancers import BALANCERS, balancer_named
+from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.cluster.clustermap import (
     ClusterMap,
@@ -47,6 +48,13 @@ def test_no_server_gets_more_calls_than_it_allows(name: str, key: bytes | None) 
     balancer._finished_(B, 0.0, 0.001, True)
     assert balancer._pick_(0.0, key) == B
     assert not balancer._limit_reached_()
+
+
+def test_the_limit_of_a_single_server_is_worded_in_the_singular() -> None:
+    fill(balancer := made("p2c", A))
+    assert balancer._limit_reached_() == (
+        "the only server has as many calls of this client as it allows (2)"
+    )
 
 
 @pytest.mark.parametrize("name", BALANCERS)

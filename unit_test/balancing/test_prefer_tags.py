@@ -5,7 +5,8 @@ from collections.abc import Collection
 
 import pytest
 
-from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
+from libevrpc.balancing.balancers import BALANCERS, balancer_named
+from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.net.addresses import Endpoint

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from libevrpc.balancing.balancers import Balancer, balancer_named
+from libevrpc.balancing.balancers import balancer_named
+from libevrpc.balancing.base import Balancer
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 
 SERVICE = "echo.EchoService"

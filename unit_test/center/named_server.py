@@ -13,6 +13,6 @@ class Named:
 
 server = RpcServer(**{"listen": "127.0.0.1:0", "threads": 1, **json.loads(sys.argv[2])})
 server.add_object(Named(), sys.argv[1])
-server.start()  # this program also runs with the released version, whose run() has no `started`
+server.start()
 print(server.address, flush=True)  # noqa: T201
 server.run()

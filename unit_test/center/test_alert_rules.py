@@ -69,19 +69,18 @@ def test_certificates(check):
     check("instance", series, firing)
 
 
-def test_errors_count_only_while_no_center_reports_faults(check):
+def test_faults_raise_an_alert_and_other_errors_do_not(check):
     rates = {
         "faulty": {"calls": 100, "errors": 6, "faults": 6},
         "misused": {"calls": 100, "errors": 50, "faults": 0},
-        "old_and_faulty": {"calls": 100, "errors": 6},
-        "old_and_sound": {"calls": 100, "errors": 4},
+        "sound": {"calls": 100, "errors": 4, "faults": 4},
     }
     series = {
         f'libevrpc_center_service_{kind}_per_second{{job="j", service="{name}"}}': f"{rate}x10"
         for name, kinds in rates.items()
         for kind, rate in kinds.items()
     }
-    check("service", series, {(6, "LibevrpcServiceErrors"): ["faulty", "old_and_faulty"]})
+    check("service", series, {(6, "LibevrpcServiceErrors"): ["faulty"]})
 
 
 def test_calls_that_are_stuck_for_a_minute(check):

@@ -147,7 +147,6 @@ def service_page(monkeypatch):
         ({}, NO_REASONS, "as configured"),
         ({"weight": 0.1}, {1: FAILING}, "failing"),
         ({"weight": 1.2}, NO_REASONS, "adjusted"),
-        ({"weight": 0.1}, {1: FiguresResponse()}, "unknown: the leader is of an earlier version"),
         ({"weight": 0.1}, {3: FAILING}, "unknown: no answer from a leader"),
         ({"tags": ("evrpc-fixed-weight",)}, {}, "fixed"),
         ({"tags": ("evrpc-share=5",)}, {}, "set for 5 %"),

@@ -45,7 +45,7 @@ def test_the_status_has_all_figures_of_the_newest_report() -> None:
     assert not view_of(figures, "b:1").HasField("figures")
 
 
-def test_what_earlier_servers_do_not_send_is_missing_and_not_zero() -> None:
+def test_what_a_server_does_not_send_is_missing_and_not_zero() -> None:
     figures = Figures(EXPIRY_S)
     keep(figures, report())
     assert not view_of(figures).HasField("figures")
@@ -116,7 +116,6 @@ def test_other_centers_get_the_figures_without_names(monkeypatch: pytest.MonkeyP
 
 
 USED = {"span_s": 2.0, "successes": 7, "errors": 3, "faults": 2}
-RATES = {"memory_bytes": 1, "qps": 10.0, "services": ["a", "b"]}
 
 
 @pytest.mark.parametrize(
@@ -124,15 +123,10 @@ RATES = {"memory_bytes": 1, "qps": 10.0, "services": ["a", "b"]}
     [
         (USED, Usage(2.0, 0.5, 7, 3, 2)),
         ({**USED, "load": 7.0}, Usage(2.0, 1.0, 7, 3, 2)),
-        ({**RATES, "service_rates": [6, 1, 4, 2]}, Usage(1.0, 0.5, 7, 3, None)),  # 0.2.0
-        ({**RATES, "service_rates": [6, 50, 4, 0]}, Usage(1.0, 0.5, 0, 50, None)),  # refusals
-        (RATES, Usage(1.0, 0.5, 10, 0, None)),  # 0.1.0
-        ({}, None),
+        ({}, None),  # as from `libevrpc register`
         ({**USED, "faults": 4}, None),
         *(({**USED, "span_s": each}, None) for each in (-1.0, 1e-300, 1e6, math.nan)),
         *(({**USED, "load": each}, None) for each in (-1.0, math.inf, math.nan)),
-        *(({**RATES, "qps": each}, None) for each in (-1.0, 1e300, math.nan)),
-        ({**RATES, "service_rates": [0, -1, 0, 0]}, None),
     ],
 )
 def test_the_usage_is_valid_and_the_same_at_every_center(sent, usage):

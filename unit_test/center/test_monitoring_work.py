@@ -63,13 +63,10 @@ def entries_in(value):
     return sum(map(entries_in, vars(value).values())) if is_own else 0
 
 
-@pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("there", [["a:1", "a:2"], ["a:0", "a:1", "a:2", "unlisted:1"]])
-def test_a_chart_counts_each_server_of_all_centers_once(is_old, there):
+def test_a_chart_counts_each_server_of_all_centers_once(there):
     served, shown = fleet_of(3), Charts()
     here, answer = figures_of(served, ["a:0"]), figures_of(served, there).own()
-    if is_old:
-        answer.ClearField("sums")
     here.take(2, answer)
     shown.extend(served, here.sum_up(served))
     assert list(map(list, shown.of("S"))) == [[3], [30], [3]]

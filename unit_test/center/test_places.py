@@ -29,7 +29,7 @@ def test_the_leaders_share_of_the_reports(servers, live, share):
     assert all("leader" in each for each in places)
 
 
-def test_a_reporter_follows_elections_and_keeps_its_pace_beside_an_old_center():
+def test_a_reporter_follows_elections_and_keeps_its_pace_where_centers_disagree():
     center, caller = LoneService(), Controller()
     center.snapshot = replace(center.snapshot, addresses={1: "1", 2: "2", 3: "3"})
     others = (ServerEntry(f"s{number}:80") for number in range(1000))
@@ -39,12 +39,12 @@ def test_a_reporter_follows_elections_and_keeps_its_pace_beside_an_old_center():
     (asking,) = reporter.start(0.0)
     actions = reporter.answered(asking.number, report_answer(PlacesResponse(places=places)), 0.0)
 
-    def next_centers(leader, old=""):
+    def next_centers(leader, behind=""):
         center.snapshot = replace(center.snapshot, leader=int(leader))
         for _ in range(3):
             (sent,) = (each for each in actions if isinstance(each, SendReport))
             answer = report_answer(center.report(caller))
-            if sent.center == old:
+            if sent.center == behind:
                 answer = replace(answer, places=tuple(places))
             actions[:] = reporter.answered(sent.number, answer, center.now_s)
             center.now_s += 1.0
@@ -53,4 +53,4 @@ def test_a_reporter_follows_elections_and_keeps_its_pace_beside_an_old_center():
 
     assert list(next_centers(leader=owner)) == [owner, second, second]
     assert list(next_centers(leader=second)) == [second, owner, owner]
-    assert list(next_centers(leader=owner, old=second)) == [owner, second, owner]
+    assert list(next_centers(leader=owner, behind=second)) == [owner, second, owner]

@@ -133,7 +133,6 @@ def test_servers_that_disagree(
 
 
 def test_a_server_without_interfaces(run: Any, serve: Serve, shops: list[Any], caplog: Any) -> None:
-    """A released server answers alike, since it does not know the request's field."""
     module, _ = modules_of(
         "class Odd:\n    def __repr__(self): raise KeyError\n"
         "@service\nclass Shop:\n    def place(self, odd: Any = Odd()) -> None: ..."
@@ -146,7 +145,8 @@ def test_a_server_without_interfaces(run: Any, serve: Serve, shops: list[Any], c
     answer = run("breaking", describing, "--against", silent)
     assert (answer.status, answer.out.partition(":")[0]) == (1, "cannot tell")
     assert "interface cannot be described service=Shop" in caplog.text
-    assert run("describe", f"list://{silent},{describing}", "--json").json["disagreements"] == {}
+    answer = run("breaking", f"list://{silent},{describing}", "--against", describing)
+    assert "note: Shop: its servers disagree" in answer.out
 
 
 def test_the_interface_is_sent_only_on_request(serve: Serve, shops: list[Any]) -> None:

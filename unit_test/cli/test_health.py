@@ -36,7 +36,7 @@ def test_a_healthy_cluster_has_no_problem() -> None:
     follower.centers[2].last_heard_s = 50.0  # followers rarely exchange messages
     assert problems_of(follower, [led()]) == []
     assert problems_of(follower, []) == []
-    earlier = led()  # a center of an earlier version does not report whom the leader hears
+    earlier = led()  # before its first map, a center does not know whom the leader hears
     for each in earlier.centers:
         each.heard_by_leader = False
     assert problems_of(earlier, []) == []

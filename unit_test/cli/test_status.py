@@ -135,7 +135,7 @@ def test_figures_that_a_server_reports_are_shown_and_others_are_dashes(
     assert shown[-1].split() == ["127.0.0.1:9", "40%", "75%", "42", "MiB", "3", "1235", "12"]
     found = run("status", address, "--json").json["servers"][0]
     assert {name: found[name] for name in FIGURES} == FIGURES
-    server.figures.ClearField("host_load")  # as an earlier version reports
+    server.figures.ClearField("host_load")  # as where it cannot be measured
     found = run("status", address, "--json").json["servers"][0]
     assert (found["host_load"], found["cpu"]) == (None, 0.4)
 
@@ -191,7 +191,7 @@ def test_a_follower_shows_which_centers_its_leader_reaches(
         lines = run("status", address).out.splitlines()
         return [line.partition(":")[2][1:].strip() for line in lines if "a:" in line]
 
-    assert heard() == ["this one", "20.0 s ago", "0.0 s ago"], "of an earlier version"
+    assert heard() == ["this one", "20.0 s ago", "0.0 s ago"], "before the first map"
     told.centers[2].heard_by_leader = True
     assert heard() == ["this one", "not by the leader", "0.0 s ago"]
     told.centers[1].heard_by_leader = True

@@ -120,10 +120,12 @@ def test_a_mistyped_argument_that_went_to_a_plain_object_is_named(
 
 
 def test_a_mistyped_argument_of_an_asyncio_stub_is_named_too(serving: Serving) -> None:
-    async def call() -> None:
+    async def call(**options) -> None:
         async with aio.RpcClient(serving.address) as client:
-            await client.stub(ECHO).Echo(request("hi"), timeout=3, oneway=False)
+            await client.stub(ECHO).Echo(request("hi"), **options)
 
     with pytest.raises(TypeError, match=r"^no argument 'timeout' here; did you mean 'timeout_s'"):
-        asyncio.run(call())
+        asyncio.run(call(timeout=3))
+    with pytest.raises(TypeError, match=r"^no argument 'oneway' here"):
+        asyncio.run(call(oneway=True))
     assert serving.handler.calls == []

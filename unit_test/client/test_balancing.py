@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
-from libevrpc.balancing.balancers import Balancer, RandomBalancer
+from libevrpc.balancing.balancers import RandomBalancer
+from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from unit_test.support.net import dead_address, free_port

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from libevrpc import ConfigError, RpcClient, RpcServer
-from libevrpc.balancing.balancers import Balancer, RandomBalancer
+from libevrpc.balancing.balancers import RandomBalancer
+from libevrpc.balancing.base import Balancer
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import WAIT_S, wait_until
 

@@ -7,8 +7,9 @@ from collections import Counter
 import pytest
 
 from center.serving.served_snapshot import places_of
+from libevrpc.cluster.centers import Failed
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
-from libevrpc.cluster.mapcache import Answer, Failed, MapAnswer, MapCache, Pull
+from libevrpc.cluster.mapcache import Answer, MapAnswer, MapCache, Pull
 
 CENTERS = {1: "c1:1", 2: "c2:1", 3: "c3:1"}
 ADDRESSES = tuple(CENTERS.values())
@@ -16,18 +17,12 @@ CLIENTS = 300
 Asked = list[tuple[float, str]]
 """When a client asked which center."""
 
-names = pytest.mark.parametrize("names", [True, False], ids=["named", "an older center"])
-
 
 class Centers:
-    """Centers that answer at once. `states`: which run from which moment on, in order.
+    """Centers that answer at once. `states`: which run from which moment on, in order."""
 
-    `names`: an answer names the centers that serve the client.
-    """
-
-    def __init__(self, states: list[tuple[float, set[int]]], names: bool = True) -> None:
+    def __init__(self, states: list[tuple[float, set[int]]]) -> None:
         self.states = states
-        self.names = names
 
     def at(self, now_s: float) -> int:
         return bisect_right([since_s for since_s, _ in self.states], now_s) - 1
@@ -48,7 +43,7 @@ class Centers:
         if pull.center not in self.alive(state):
             return Failed("refused")
         found = ClusterMap("us", 1, state, (ServerEntry("10.0.0.1:1"),))
-        places = places_of(client, self.states[state][1]) if self.names and not pull.wait_s else ()
+        places = places_of(client, self.states[state][1]) if not pull.wait_s else ()
         return MapAnswer(
             found if found.stamp > pull.stamp else None,
             ADDRESSES,
@@ -86,9 +81,8 @@ def shares(asked: list[Asked], from_s: float, until_s: float) -> dict[str, float
 
 
 @pytest.mark.slow
-@names
-def test_no_center_gets_more_than_half_of_the_questions(names: bool) -> None:
-    centers = Centers([(0.0, {1, 2, 3})], names)
+def test_no_center_gets_more_than_half_of_the_questions() -> None:
+    centers = Centers([(0.0, {1, 2, 3})])
     asked = [asked_by(client, centers, 100.0) for client in range(CLIENTS)]
     assert min(len(each) for each in asked) >= 5
     assert max(shares(asked, 0.0, 100.0).values()) < 0.5
@@ -104,9 +98,8 @@ def test_a_client_asks_a_random_center_and_from_then_on_the_one_that_serves_it()
 
 
 @pytest.mark.slow
-@names
-def test_after_a_death_clients_spread_over_the_rest_and_return_one_by_one(names: bool) -> None:
-    centers = Centers([(0.0, {1, 2, 3}), (100.0, {1, 3}), (300.0, {1, 2, 3})], names)
+def test_after_a_death_clients_spread_over_the_rest_and_return_one_by_one() -> None:
+    centers = Centers([(0.0, {1, 2, 3}), (100.0, {1, 3}), (300.0, {1, 2, 3})])
     asked = [asked_by(client, centers, 500.0) for client in range(CLIENTS)]
     without = shares(asked, 101.0, 300.0)
     assert max(without.values()) < 0.65

@@ -7,18 +7,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libevrpc.cluster.centers import Failed, Note, NotReady, PersistRecord
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.cluster.mapcache import (
     Answer,
     CacheAction,
     DialServers,
-    Failed,
     MapAdopted,
     MapAnswer,
     MapCache,
-    Note,
-    NotReady,
-    PersistRecord,
     Pull,
     PullPolicy,
     may_replace,

@@ -170,7 +170,7 @@ def test_a_server_claims_from_its_start_and_serves_by_its_grant(new):
     new.take(part("aab", a=A, b=B))
     assert new.served_count
     assert new.fences == [10, 10] + [0] * (KEY_SLOTS - 2)
-    assert (new.grant, new.is_ignored, new.undeclared) == (A, False, [])
+    assert (new.grant, new.undeclared) == (A, [])
 
 
 def test_the_grant_of_an_earlier_process_counts_for_nothing(new):
@@ -287,10 +287,10 @@ def test_a_server_that_does_not_declare_the_key_is_named_and_gets_no_call(owner)
     assert owner.other_owner(2) is None
 
 
-def test_a_server_notices_centers_that_do_not_answer_claims(new):
+def test_a_claim_without_a_grant_serves_no_slot(new):
     new.want(True)
     new.take(part(a=new.claim, b=None))
-    assert (new.is_ignored, new.served_count, new.undeclared) == (True, False, [])
+    assert (new.served_count, new.undeclared) == (0, [])
 
 
 @pytest.mark.parametrize("seat", [1, 255, 256, 257, 515])

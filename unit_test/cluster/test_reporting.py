@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from uhashring import HashRing
 
 from center.serving.served_snapshot import places_of
-from libevrpc.cluster.mapcache import Failed, Note, NotReady, PersistRecord
+from libevrpc.cluster.centers import Failed, Note, NotReady, PersistRecord
 from libevrpc.cluster.reporting import (
     Accepted,
     AskPlaces,
@@ -340,7 +340,6 @@ def test_a_reporter_keeps_the_newest_stamp_of_its_cluster() -> None:
     for answer, cluster_id, stamp in (
         (Accepted((), 4, True, 9, "a"), "a", (4, 9)),
         (Accepted((), 3, True, 12, "a"), "a", (4, 9)),
-        (Accepted((), 7), "a", (4, 9)),  # of a center that does not name its cluster yet
         (Accepted((), 1, True, 2, "b"), "b", (1, 2)),
     ):
         report = sent(reporter.tick(due_s))

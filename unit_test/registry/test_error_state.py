@@ -4,16 +4,9 @@ import random
 
 import pytest
 
+from libevrpc.cluster.centers import Failed, NotReady
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
-from libevrpc.cluster.mapcache import (
-    Answer,
-    Failed,
-    MapAnswer,
-    MapCache,
-    NotReady,
-    Pull,
-    PullPolicy,
-)
+from libevrpc.cluster.mapcache import Answer, MapAnswer, MapCache, Pull, PullPolicy
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.registry.backends.center.adapter import error_state_of
 

@@ -22,10 +22,10 @@ SERVER = Path(threads.__file__).parent
 STATISTICS = "libevrpc/server/monitoring/statistics.py"
 HISTORY = "libevrpc/server/calls/history.py"
 FIELDS = [each.name for each in fields(ServerStatistics)]
-RELEASED = [
+BY_POSITION = [
     *("connections", "accepted", "overflowed", "timed_out", "in_flight", "waiting", "calls"),
     *("failed", "refused", "expired", "cancelled", "connections_per_loop", "worker_threads"),
-    *("worker_busy_s", "methods", "moved", "unfinished"),
+    *("worker_busy_s", "methods", "moved"),
 ]
 WITH_LABELS = {
     *("connections", "connections_per_loop", "in_flight", "calls", "methods"),
@@ -60,12 +60,7 @@ def received(figures, more=()):
 
 def test_each_counter_is_a_field():
     unknown = {*METRICS, *get_args(Counted)} - {*FIELDS}
-    require_none(unknown, f"add it as the last field of ServerStatistics in {STATISTICS}")
-
-
-def test_new_fields_go_last():
-    step = f"move the new field to the end of ServerStatistics in {STATISTICS}"
-    assert FIELDS[: len(RELEASED)] == RELEASED, step
+    require_none(unknown, f"add it as a field of ServerStatistics in {STATISTICS}")
 
 
 def test_each_field_is_described():
@@ -122,12 +117,6 @@ def test_each_field_reaches_the_other_process():
     assert received(figures, {"of_a_later_release": 9}).stuck == 3
 
 
-def test_a_process_of_0_3_0_sends_nothing_by_name():
-    counts = replace(summed([]), in_flight=2, unfinished=5)
-    figures = Figures.unpacked(Figures(counts, stuck=3).packed(), {})
-    assert (figures.counts, figures.stuck) == (replace(counts, unfinished=2), 0)
-
-
 def test_counters_outlive_their_process_and_gauges_do_not():
     one = Figures(numbered())
     total = added([one, one.ended()]).counts
@@ -136,8 +125,9 @@ def test_counters_outlive_their_process_and_gauges_do_not():
         assert getattr(total, name) == processes * getattr(one.counts, name)
 
 
-def test_what_travels_by_position_is_as_released():
+def test_what_travels_by_position_never_changes():
     packed = Figures().packed()
     tuples = MethodFigures._fields, ProcessRow._fields, Family._fields, fields(MethodStatistics)
-    step = "released processes cannot read this; add a field to ServerStatistics instead"
+    step = "a process of another release cannot read this; add a later field to ServerStatistics"
+    assert FIELDS[: len(BY_POSITION)] == BY_POSITION, step
     assert [len(each) for each in (packed, packed[0], *tuples)] == [6, 16, 6, 7, 4, 5], step

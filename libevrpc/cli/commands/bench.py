@@ -368,11 +368,12 @@ def _write(path: Path, text: str, mode: str) -> None:
 
 
 def _headline(figures: dict[str, Any]) -> str:
-    """Return the first line. Scripts read it, so its nouns stay plural."""
+    """Return the first line."""
     return (
-        f"{figures['calls']} calls, {figures['failed']} failed, in {figures['seconds']:.2f} s:"
-        f" {figures['calls_per_s']:.0f} a second"
-        f" ({figures['callers']} callers, {figures['connections']} connections)"
+        f"{counted(figures['calls'], 'call')}, {figures['failed']} failed,"
+        f" in {figures['seconds']:.2f} s: {figures['calls_per_s']:.0f} a second"
+        f" ({counted(figures['callers'], 'caller')},"
+        f" {counted(figures['connections'], 'connection')})"
     )
 
 

@@ -306,7 +306,7 @@ def _problem(
         return own.waiting or "follows no leader"
     if best.leader and any(each.heard_by_leader for each in best.centers):
         return "" if center.heard_by_leader else "not heard by the leader"
-    # Without a leader, or with centers of an earlier version, which do not send `heard_by_leader`.
+    # Without a leader, or before its first map, which is the source of `heard_by_leader`.
     heard = center.id == best.id or 0.0 <= center.last_heard_s < SILENT_S
     return "" if heard and center.state != "UNKNOWN" else "not heard"
 
@@ -445,7 +445,7 @@ def _heard(center: center_pb2.CenterView, status: center_pb2.StatusResponse) -> 
         return center.trouble
     if center.id == status.id:
         return "this one"
-    # Centers of an earlier version do not send `heard_by_leader`, not even for themselves.
+    # A center takes `heard_by_leader` from its map, and may not have one yet.
     has_leaders_view = any(each.heard_by_leader for each in status.centers)
     if has_leaders_view and status.leader and status.leader not in (status.id, center.id):
         return "by the leader" if center.heard_by_leader else "not by the leader"

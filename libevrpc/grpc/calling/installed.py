@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from libevrpc.balancing.balancers import Balancer
+from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.state import EndpointState
 from libevrpc.errors import ConfigError
 from libevrpc.grpc import private

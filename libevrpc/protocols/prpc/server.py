@@ -191,8 +191,7 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         """See `ServerEngine`."""
         if not self._greeted:
             self._greeted = True
-            expiries = self._fragments_id > 0  # a client without fragments sends no expiries
-            fields = {HELLO_FIELD: hello_field(client_timeout_s, self._fragments_id, expiries)}
+            fields = {HELLO_FIELD: hello_field(client_timeout_s, self._fragments_id)}
             if self._fragments_id:
                 self.peer_reads_fragments = True
                 self.decoder.fragmented = {}
@@ -313,7 +312,7 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         return bool(request.state.peer.writable)
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
-        """See `ServerEngine`. Clients of earlier versions get the metadata with the reply."""
+        """See `ServerEngine`. The reply repeats the metadata, since this frame may be left out."""
         stream: _Stream | None = request.state
         if stream is not None and stream.connected and not stream.ended and any(stream.streams):
             written = write_fields(fields)

@@ -111,7 +111,7 @@ class Lifetime:
                 self.send_goaway(IDLE)
             elif may_close and not timers.message_received and self.is_idle():
                 transport.finish("it is too old")
-        # Clients of 0.1.0 never confirm the end of a stream, and must become idle all the same.
+        # A client that never confirms the end of a stream must become idle all the same.
         busy = self._unanswered(closed_streams=False) or (
             self._unanswered(closed_streams=True) and transport.is_delivering()
         )

@@ -93,6 +93,6 @@ class TokenWatch:
             if drained := revoked_s <= over_s:
                 session.calls.interrupt(lambda _: ended)
             if now_s >= revoked_s + STOP_NOTICE_S and (drained or session.lifetime.is_idle()):
-                # Earlier clients read nothing while they make only one-way calls. After a reset
-                # their next send fails and is repeated; after an orderly close it would be lost.
+                # A client may read nothing while it makes only one-way calls. After a reset
+                # its next send fails and is repeated; after an orderly close it would be lost.
                 session.lifetime.close(REVOKED, reset=not drained)

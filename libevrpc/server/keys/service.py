@@ -21,7 +21,6 @@ from libevrpc.server.keys.values import UNOWNED, KeyCount, Slots
 
 log = logging.getLogger(__name__)
 
-_OLD_CENTERS = "the leader of the centers is of version 0.4.0 or earlier; upgrade all centers first"
 _JOIN_S = 1.0
 
 
@@ -75,7 +74,6 @@ class KeyedService:
         """Serve what the map will grant to the server at `address`."""
         self.detours.forwarder = Forwarder(self._settings, address, self._count_forwarded)
         self.owner = self.detours.owner = Owner(self.name, address, lambda: secrets.token_hex(8))
-        self.slots.why_unowned = unowned_text(self.name, _OLD_CENTERS)
         self.slots.fences = self.owner.fences
         return self.detours.forwarder
 
@@ -113,11 +111,9 @@ class KeyedService:
         owner, forwarder = self.owner, self.detours.forwarder
         assert owner is not None
         assert forwarder is not None
-        was_ignored, undeclared = owner.is_ignored, owner.undeclared
+        undeclared = owner.undeclared
         self._step(lambda owner: owner.take(part))
         forwarder.keep_only({row.address for row in part.servers})
-        if owner.is_ignored and not was_ignored:
-            log.error("%s", self.slots.why_unowned)
         if new := sorted({*owner.undeclared}.difference(undeclared)):
             text = "%s: %s does not declare its key, so calls that arrive there miss their owner"
             log.warning(text, self.name, new[0])
@@ -140,7 +136,6 @@ class KeyedService:
 
     def _apply(self, owner: Owner, change: Change) -> None:
         """Let the calls and the centers learn of a step. Under the lock."""
-        self.slots.fences = [UNOWNED] * KEY_SLOTS if owner.is_ignored else owner.fences
         self.gate.share_workers(owner.served_count)
         self.handover.begin(slots_in(change.closed))
         self.detours.look_again()

@@ -148,7 +148,7 @@ class Registration:
         weight = settings.weight
         tags = settings.tags + (FIXED_WEIGHT,) * (not settings.adapt_weight)
         if settings.share_percent:
-            # For earlier clients: the weight that gives this share beside one server like this one.
+            # Keys follow the weight. This one gives the share beside one server like this one.
             # The leader of the centers knows the other servers, and corrects it.
             odds = settings.share_percent / max(100.0 - settings.share_percent, 1.0)
             weight = round(min(_WEIGHT_MAX, max(_WEIGHT_MIN, weight * odds)), 3)

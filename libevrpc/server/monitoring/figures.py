@@ -12,7 +12,7 @@ from libevrpc.server.services.handler_times import MethodStatistics
 STATES = ("SERVING", "DRAINING", "REGISTERING", "NOT_READY", "STOPPING", "STARTING", "UNREACHABLE")
 """Of a process. Several together have the first one that any of them has."""
 _BY_POSITION = 16
-"""Release 0.3.0 has so many fields of `ServerStatistics`. All later ones travel by name."""
+"""So many fields of `ServerStatistics` travel by position, and the others by name."""
 _BY_NAME = [each.name for each in fields(ServerStatistics)[_BY_POSITION:]]
 
 
@@ -87,9 +87,9 @@ class Figures:
         return counts, self.state, *tables, self.families, self.processes
 
     def messages_ahead(self) -> Sequence[tuple[str, Any]]:
-        """Return the messages with all further counters. Release 0.4.0 reads only the first two."""
+        """Return the messages with all further counters."""
         counters = {name: getattr(self.counts, name) for name in _BY_NAME}
-        return ("unfinished", self.counts.unfinished), ("stuck", self.stuck), ("counters", counters)
+        return ("stuck", self.stuck), ("counters", counters)
 
     @classmethod
     def unpacked(cls, values: tuple[Any, ...], by_name: Mapping[str, Any]) -> Figures:
@@ -101,7 +101,7 @@ class Figures:
         counters += tuple(MethodStatistics(*each) for each in times), moved
         counts = ServerStatistics(*counters, **{name: by_name.get(name, 0) for name in _BY_NAME})
         return cls(
-            replace(counts, unfinished=max(counts.unfinished, counts.in_flight)),
+            counts,
             state,
             {name: MethodFigures(*each) for name, each in methods},
             dict(errors),

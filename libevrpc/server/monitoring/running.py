@@ -15,8 +15,7 @@ LISTED_MAX = 100
 """The running calls of one process that /rpcz lists."""
 ASYNCIO_LOOP = "(asyncio loop)"
 LEFT_OUT = "left out"
-"""The state of a last row, whose `method` is the number of calls beyond `LISTED_MAX`. It is a row
-so that a parent process of an earlier release passes it on."""
+"""The state of a last row, whose `method` is the number of calls beyond `LISTED_MAX`."""
 
 
 class RunningCall(NamedTuple):

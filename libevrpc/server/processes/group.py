@@ -254,6 +254,7 @@ class ProcessGroup:
         From then on no child awaits its registry. Otherwise, children that are replaced during an
         outage of the registry would make the server unready.
         """
+        # After a rollback, children of 0.5.0 list the calls of all processes only with these.
         abilities = {"gathers_running": True, "filters_running": True}
         return self._state | {"was_ready": self._was_ready} | abilities
 
@@ -369,8 +370,8 @@ class ProcessGroup:
                     child.is_exiting = True
                 case ["saving"]:
                     self._saving_until_s = monotonic_s() + self._server.exit_s
-                case "unfinished" | "stuck" as name, count:
-                    child.counters[name] = count
+                case "stuck", count:
+                    child.counters["stuck"] = count
                 case "counters", counters:
                     child.counters.update(counters)
                 case "running", number, rows:

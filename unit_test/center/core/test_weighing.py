@@ -27,7 +27,6 @@ class Machine:
     free_calls: float = 0.0
     background: float = 0.0
     hangs: bool = False
-    old: bool = False
     weight: float = 1.0
     drained: bool = False
     tags: tuple = ()
@@ -39,7 +38,7 @@ class Machine:
             return Usage(span_s, 1.0, 0, calls, calls)
         errors = calls * (self.failing + self.mistakes)
         served = min(calls - errors, self.capacity)
-        faults = None if self.old else calls * self.failing
+        faults = calls * self.failing
         load = min(1.0, max(0.005, self.background + served / self.capacity))
         return Usage(span_s, load, served + self.free_calls, errors, faults)
 
@@ -112,7 +111,7 @@ def about(*weights):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 4, 10])
-@pytest.mark.parametrize("trouble", [{"failing": 1.0}, {"hangs": True}, {"failing": 1, "old": 1}])
+@pytest.mark.parametrize("trouble", [{"failing": 1.0}, {"hangs": True}])
 def test_a_failing_server_keeps_a_probe_and_gets_its_own_keys_back(count, trouble):
     service = Service(60 * count, count)
     home = service.owners()
@@ -144,15 +143,12 @@ def test_faults_count_as_load(failing, weight):
         Service(**{name: Machine(failing=0.5) for name in "abcd"}),
         Service(**{name: Machine(failing=1.0) for name in "abcd"}),
         Service(700, a=Machine(mistakes=0.9)),
-        Service(**{name: Machine(mistakes=0.5, old=name == "a") for name in "abcd"}),
         Service(a=Machine(extra_calls=95)),
         Service(560, a=Machine(free_calls=1000)),
-        Service(260, 2, a=Machine(capacity=9000, old=True)),
         Service(100, a=Machine(capacity=66)),
         Service(640, a=Machine(capacity=165)),
         Service(900, a=Machine(capacity=400, weight=2)),
         Service(760, a=Machine(failing=0.2)),
-        Service(700, a=Machine(capacity=9000, old=True)),
         Service(count=1, a=Machine(failing=1.0)),
         Service(a=Machine(failing=1.0, tags=("evrpc-fixed-weight",))),
         Service(a=Machine(failing=1.0, tags=("evrpc-share=5",))),
@@ -163,15 +159,12 @@ def test_faults_count_as_load(failing, weight):
         "all fail alike",
         "all fail every call",
         "mistakes of callers",
-        "an old server with the usual errors",
         "a hot key",
         "a hot key with cheap calls",
-        "an old server of two that seems fast",
         "slow but not busy",
         "within the dead band",
         "a faster machine that is configured so",
         "the others have no room",
-        "an old server that seems fast",
         "alone",
         "a fixed weight",
         "a canary",
@@ -266,7 +259,7 @@ def test_no_valid_report_stops_the_planner():
         service.now_s += rng.choice((0, 1, 1, 1, 1e4))
         successes, errors = rng.choices((0, 1e-30, 1, 100, 1e9), k=2)
         span_s, load = rng.choice((0.001, 1, 600)), rng.choice((0, 1e-200, 0.5, 1))
-        faults = rng.choice((None, 0, errors))
+        faults = rng.choice((0, errors))
         service.usage[rng.choice("abcd")] = Usage(span_s, load, successes, errors, faults)
         service.plan()
         assert all(0.1 <= each <= 10 for each in service.run(0))

@@ -105,7 +105,7 @@ def pair(clock):
 @pytest.mark.parametrize(
     ("announced_id", "call_id", "timeout_ms"),
     [(0, 1, 5), (1, 2, 5), (1, 1, 0), (1, 2**32 + 1, 5)],
-    ids=["an earlier version", "a copy", "a copy without a time-out", "a copy by brpc"],
+    ids=["no fragments", "a copy", "a copy without a time-out", "a copy by brpc"],
 )
 def test_other_clients_get_whole_frames_and_the_old_hello(announced_id, call_id, timeout_ms):
     server = PrpcServer(context_of(LIMITS))

@@ -164,23 +164,12 @@ def test_a_bounded_number_of_cancels_waits_for_the_hello(monkeypatch):
     for call_id in range(5):
         pair.client.cancel(call_id, expired=call_id == 1)
     assert pair.to_server() == []
-    hello = {"evrpc-hello": "version=1;client_timeout_ms=30000;expiries=1"}
+    hello = {"evrpc-hello": "version=1;client_timeout_ms=30000"}
     events_of(pair.client, codec.encode_reply(NOTICE_ID, b"", user_fields=hello))
     pair.client.cancel(77, expired=False)
     cancelled = [CancelRequest.FromString(each.payload) for each in pair.to_server()]
     assert [each.correlation_id for each in cancelled] == [0, 1, 2, 77]
     assert [each.expired for each in cancelled] == [False, True, False, False]
-
-
-def test_a_server_that_does_not_announce_expiries_is_told_only_of_cancels():
-    pair = Pair(greeted=False)
-    pair.client.cancel(1, expired=True)
-    pair.client.cancel(2, expired=False)
-    hello = {"evrpc-hello": "version=1;client_timeout_ms=30000"}
-    events_of(pair.client, codec.encode_reply(NOTICE_ID, b"", user_fields=hello))
-    pair.client.cancel(3, expired=True)
-    [request] = pair.to_server()
-    assert CancelRequest.FromString(request.payload) == CancelRequest(correlation_id=2)
 
 
 @pytest.mark.parametrize("streams", [None, UNARY])

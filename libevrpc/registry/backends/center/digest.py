@@ -10,7 +10,7 @@ from itertools import zip_longest
 from typing import Any
 
 from libevrpc.call.nested import OTHERS, Dependencies
-from libevrpc.cluster.findings import SLOW_S, USUAL_CALLS_MIN, Kind, what_happened
+from libevrpc.cluster.findings import SLOW_S, USUAL_CALLS_MIN, Kind
 from libevrpc.cluster.usage import RECENT_S, RecentCalls
 from libevrpc.gen.center_pb2 import Digest, Finding, MethodSpeed
 from libevrpc.observe.failure_counts import Cause, Failure
@@ -118,8 +118,6 @@ def _add_flow(digest: Digest, pair: Pair, flow: Flow) -> None:
     for finding, is_noticeable in flow.findings():
         finding.service, finding.target = (caller, service) if caller else (service, "")
         finding.kind = _kind_of(finding)
-        if is_noticeable:  # Centers of 0.4.0 show only this text.
-            finding.text = what_happened(finding, finding.count, finding.calls)
         (digest.findings if is_noticeable else digest.minor).append(finding)
 
 

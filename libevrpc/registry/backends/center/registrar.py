@@ -271,7 +271,7 @@ class CenterRegistrar(CenterThread):
             request.span_s = usage.span_s
             request.successes = round(usage.successes)
             request.errors = round(usage.errors)
-            request.faults = round(usage.faults or 0)
+            request.faults = round(usage.faults)
             for service in services:
                 request.recent_calls.extend(load.recent_calls.get(service, RecentCalls()))
 
