@@ -14,8 +14,6 @@ from libevrpc.errors import ConfigError
 from libevrpc.logqueue import LogQueue
 from libevrpc.system import system
 
-__all__ = ["REFUSAL", "main"]
-
 log = logging.getLogger("center")
 
 USAGE_STATUS = 2

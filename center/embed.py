@@ -288,8 +288,10 @@ def _environ_of(settings: CenterSettings) -> dict[str, str]:
         value = getattr(settings, each.name)
         text = ", ".join(value) if isinstance(value, tuple) else str(value)
         environ[f"LIBEVRPC_CENTER_{each.name.upper()}"] = text
-    if path := settings.places().get(FILE_PLACE):
+    path = settings.places().get(FILE_PLACE, "")
+    # A file with rules must still exist, or the center could return to rules that it has replaced.
+    needs_file = settings.register or os.path.isfile(path)
+    if path and needs_file and not is_overridden(settings, "register"):
         environ[CONFIG_VARIABLE] = path
-        if not is_overridden(settings, "register"):  # The variable would hide each change.
-            del environ["LIBEVRPC_CENTER_REGISTER"]
+        del environ["LIBEVRPC_CENTER_REGISTER"]  # The variable would hide each change.
     return environ

@@ -10,15 +10,6 @@ from libevrpc.clock import monotonic_s
 from libevrpc.net.resolver import INVALID_NAME, Lookup
 from libevrpc.observe.failures import get_logger
 
-__all__ = [
-    "OWN_NAME_S",
-    "Names",
-    "Pause",
-    "await_own_name",
-    "is_numeric",
-    "own_addresses",
-]
-
 log = get_logger(__name__)
 
 OWN_NAME_S = 10.0

@@ -19,8 +19,6 @@ from center.core.members import is_other_session
 from center.core.messages import Report
 from libevrpc.system import system
 
-__all__ = ["Item", "Mailbox", "StatusRequest"]
-
 REPORTS_MAX = 10_000
 """Most servers whose report waits for the node; those of further ones are refused."""
 WAITING_MAX = 20_000

@@ -30,8 +30,6 @@ import msgpack
 from center.core.record import PATCHES_BYTES_MAX, RECORD_MAX, MapRecord, Patch, Record
 from libevrpc.errors import ConfigError, ProtocolError
 
-__all__ = ["decode", "encode_change", "encode_frame", "encode_journal", "patches_between"]
-
 MAGIC = b"evrpc-center"
 JOURNAL_FORMAT = 3
 """A file of a newer format may contain promises that this version does not understand, so the

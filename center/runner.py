@@ -22,7 +22,6 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, assert_never
 
@@ -90,7 +89,6 @@ if TYPE_CHECKING:
     from center.xds.service import Discovery
     from libevrpc.server.probe_port import ProbePort
 
-__all__ = ["Runner", "timing_of"]
 
 log = get_logger(__name__)
 
@@ -361,7 +359,6 @@ class Runner:
 
     def _make_server(self) -> RpcServer:
         settings = self._settings
-        has_http = find_spec("httptools") is not None  # of the extra `http`
         make: Callable[..., RpcServer] = RpcServer if self._xds is None else self._xds.make_server
         server = make(
             format_address(settings.client_bind or self._me.host, self._me.client_port),
@@ -385,7 +382,7 @@ class Runner:
             registry="",
             ready_needs_registry=False,
             probe_listen="",  # the center has its own setting, and opens that port earlier
-            wires=("http",) if has_http else (),  # for the pages; it takes 2 MB of memory
+            wires=("http",),  # for the pages; it takes 2 MB of memory
             drain_s=0.0,
             body_bytes_max=BODY_BYTES_MAX,
             inflated_bytes_max=REQUEST_BYTES_MAX,
@@ -401,17 +398,16 @@ class Runner:
         server.add_service({"Figures": self._overview.answer}, OVERVIEW, inline=True)
         server.add_service({"Trouble": self._overview.answer_trouble}, TROUBLE, inline=True)
         self._overview.failures = partial(read_failures, parts_of(server).threads)
-        if has_http:
-            server.pages.remove(["/health"])
-            server.pages.add("/health", self._health, public=True)
-            server.pages._probes_["/health/ready"] = self._health
+        server.pages.remove(["/health"])
+        server.pages.add("/health", self._health, public=True)
+        server.pages._probes_["/health/ready"] = self._health
         server.pages._withhold_("docs")  # A center's methods are for libevrpc alone.
         if server.settings.monitor_pages:
             paths = "/", "/cluster", "/service", "/targets"
             server.pages._monitors_ |= dict.fromkeys(paths, MonitorPage(self._page))
             server.pages._menu_.insert(0, "cluster")
             server.pages._metrics_.append(lambda: self._view().metrics())
-            if has_http and asks_for_certificates(settings):
+            if asks_for_certificates(settings):
                 from center.monitoring.relay import Relay, relayed_link  # It loads OpenSSL.
 
                 relay = Relay(settings, self.snapshot)

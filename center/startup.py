@@ -16,8 +16,6 @@ from libevrpc.errors import ConfigError
 from libevrpc.net.resolver import Lookup
 from libevrpc.server.probe_port import ProbePort
 
-__all__ = ["CenterConfig", "load_center"]
-
 
 @dataclass(frozen=True, slots=True)
 class CenterConfig:

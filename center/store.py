@@ -19,8 +19,6 @@ from center.core.record import Record
 from libevrpc.errors import ConfigError, ProtocolError
 from libevrpc.system import system
 
-__all__ = ["Files", "Journal", "Loaded", "Store"]
-
 RECORD_BYTES_MAX = 64 << 20
 """Length of the largest file that is read."""
 CHANGES_BYTES_MAX = 4 << 20

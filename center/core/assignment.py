@@ -18,8 +18,6 @@ from itertools import islice
 
 from libevrpc.balancing.slots import SLOTS_MAX, SlotRing, slot_ring
 
-__all__ = ["USUAL_POLICY", "Assigned", "AssignmentPolicy", "Loan", "assign", "slots_for"]
-
 SLOTS_MIN = 512
 SLOTS_USUAL = 4096
 SLOTS_MANY = 16384

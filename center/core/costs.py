@@ -17,8 +17,6 @@ from statistics import median_low
 
 from center.core.evidence import WORK_MIN_S, Evidence
 
-__all__ = ["CALM_LOAD", "Rating", "rate_group"]
-
 FACTOR_MIN, FACTOR_MAX = 0.1, 10.0
 """The limits of a weight, relative to the configured one. The calls that a failing server keeps
 are the probes that show its recovery."""

@@ -7,8 +7,6 @@ from center.core.role import Role
 from libevrpc.observe.oneline import counted, visible
 from libevrpc.observe.throttle import KeyedThrottle
 
-__all__ = ["Diagnosis"]
-
 WAITING_LOG_S = 3.0
 """A center without a leader logs the reason after this long."""
 WAITING_REPEAT_S = 60.0

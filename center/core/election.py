@@ -12,8 +12,6 @@ from center.core.events import RandomSource, Timing
 from center.core.messages import Acceptance, Ballot, Introduction, Proposal, State
 from center.core.record import MapRecord, Record
 
-__all__ = ["Candidacy", "Election", "Outcome", "ReplyTo", "VotingRight", "majority", "tally"]
-
 RETRY_JITTER = 0.2
 """Delays are random in [1, 1 + this] times their span, so that the centers do not send their votes
 at the same moments."""

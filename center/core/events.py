@@ -12,44 +12,6 @@ from center.core.record import MapRecord, Record, Stamp
 from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.errors import ConfigError
 
-__all__ = [
-    "Action",
-    "AskForList",
-    "CenterStatus",
-    "Dial",
-    "DialOutcome",
-    "DialResult",
-    "Event",
-    "LinkDown",
-    "LinkUp",
-    "ListAnswer",
-    "Log",
-    "LogLevel",
-    "MapCommitted",
-    "Message",
-    "NewerMapSeen",
-    "NodeStatus",
-    "Persist",
-    "PersistFailed",
-    "Persisted",
-    "Plan",
-    "PlanJob",
-    "PlanRequest",
-    "Planned",
-    "PlannedMap",
-    "Planner",
-    "RandomSource",
-    "RepeatedReports",
-    "RoleChanged",
-    "Send",
-    "ServerConnectionClosed",
-    "ServerGoodbye",
-    "ServerReport",
-    "Tick",
-    "Timing",
-]
-
-
 # What a node is made with -------------------------------------------------------------------------
 
 

@@ -9,8 +9,6 @@ from dataclasses import dataclass
 
 from libevrpc.cluster.usage import Usage
 
-__all__ = ["WORK_MIN_S", "Evidence"]
-
 
 @dataclass(frozen=True, slots=True)
 class _Memory:

@@ -8,8 +8,6 @@ from center.core.messages import SilentServer
 from center.core.patience import Patience
 from center.core.record import NO_STAMP, Stamp
 
-__all__ = ["FollowerState"]
-
 PATIENCE_OVER_LEASE = 1.25
 """A follower waits for its leader at least this many times the leader's lease. Each center has its
 own settings, and a leader with a longer lease must have stopped before it is replaced."""

@@ -8,8 +8,6 @@ from itertools import islice
 from center.core.members import SERVERS_MAX, digest_of, is_other_session
 from center.core.messages import Alive, Departure, Forward, Report, Unregistered
 
-__all__ = ["ReportBuffer", "servers_in"]
-
 FIGURES = struct.Struct("<IH")
 """The `digest_of` a server's report, and its load in thousandths."""
 FORWARD_ITEMS_MAX = 512

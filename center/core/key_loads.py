@@ -20,8 +20,6 @@ from center.core.weights import ServerWeight
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.cluster.slot_loads import PERIOD_S, SlotLoads
 
-__all__ = ["LoadWatch"]
-
 LOOK_S = 3.0
 """How often the reports are read. It is less than PERIOD_S, so that no period is missed."""
 PAUSE_S = PERIOD_S + 2.0

@@ -11,8 +11,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-__all__ = ["TOLERANCE", "Move", "ServerLoad", "balancing_moves"]
-
 TOLERANCE = 1.1
 """A load up to this multiple of a server's share is even enough."""
 SLACK = 0.04

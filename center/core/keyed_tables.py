@@ -37,8 +37,6 @@ from libevrpc.cluster.ownership import (
 )
 from libevrpc.cluster.slot_loads import SlotLoads
 
-__all__ = ["KeyedTables"]
-
 _AT_ONCE = AssignmentPolicy(moved_share_max=1.0)
 _ONLY_UNOWNED = AssignmentPolicy(moved_share_max=0.0)
 _OWNERS = struct.Struct(f"<{KEY_SLOTS}H")

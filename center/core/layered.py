@@ -2,8 +2,6 @@
 
 from collections.abc import Iterator, Mapping
 
-__all__ = ["LayeredMap"]
-
 RECENT_MAX = 128
 """Changes that are kept apart before all entries are copied: about the root of 10,000 servers,
 which makes the two kinds of copies equally expensive."""

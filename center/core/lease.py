@@ -3,8 +3,6 @@
 from center.core.election import majority
 from center.core.events import Timing
 
-__all__ = ["Lease"]
-
 PINGS_KEPT_MAX = 64
 """Pings whose time is remembered; answers to older ones do not extend the lease."""
 

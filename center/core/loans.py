@@ -9,8 +9,6 @@ from dataclasses import replace
 
 from center.core.assignment import Assigned, Loan
 
-__all__ = ["Loans", "updated_loans", "without_repaid"]
-
 ABSENT_MAX, ABSENT_PER_MEMBER = 64, 4
 """Most loans of a table whose servers have left it, in all and for each server that it has. The
 oldest is dropped first. Servers that are deployed at new addresses never return."""

@@ -14,8 +14,6 @@ import msgpack
 from libevrpc.cluster.clustermap import ClusterMap, names_in, pack_indexes, unpack_owners
 from libevrpc.errors import ProtocolError
 
-__all__ = ["OWNER", "MapPatch", "Table", "TableEdit"]
-
 OWNER = struct.Struct("<H")
 """The seat that owns a slot."""
 

@@ -10,8 +10,6 @@ from libevrpc.balancing.slots import are_owners_below
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 from libevrpc.errors import ProtocolError
 
-__all__ = ["MapState"]
-
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MapState:

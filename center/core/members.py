@@ -22,18 +22,6 @@ from libevrpc.net.addresses import is_canonical_ipv4, parse_endpoint
 from libevrpc.observe.oneline import one_line
 from libevrpc.observe.throttle import Throttle
 
-__all__ = [
-    "LOAD_BAND",
-    "SERVERS_MAX",
-    "SILENT_AFTER_S",
-    "Member",
-    "MemberChanges",
-    "Members",
-    "digest_of",
-    "error_in",
-    "is_other_session",
-]
-
 SERVERS_MAX = 10_000
 """Most registered servers; further ones are refused."""
 SILENT_AFTER_S = 1.5

@@ -36,8 +36,6 @@ from libevrpc.errors import ProtocolError
 from libevrpc.observe.oneline import visible
 from libevrpc.observe.throttle import KeyedThrottle
 
-__all__ = ["MessageHandler"]
-
 PROBLEM_LOG_S = 60.0
 """How often a problem with the same center is logged."""
 

@@ -3,8 +3,6 @@
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-__all__ = ["LoggedMove", "MoveLog"]
-
 KEPT_MAX, KEPT_PER_SERVICE_MAX = 512, 32
 NAMED_MAX = 4
 """Most givers, and takers, that an entry names."""

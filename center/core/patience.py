@@ -6,8 +6,6 @@ from center.core.events import Action, Log, LogLevel, Timing
 from libevrpc.cluster.centers import CENTER_BACKOFF
 from libevrpc.observe.throttle import Throttle
 
-__all__ = ["PATIENCE_MAX_S", "Grace", "Patience"]
-
 PATIENCE_MAX_S = 2.5
 """Pauses raise the patience up to this. A longer silence is an outage, and raises nothing."""
 PATIENCE_OVER_PAUSE = 2.0

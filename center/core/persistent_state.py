@@ -7,8 +7,6 @@ from dataclasses import dataclass, field, replace
 from center.core.events import Action, Log, LogLevel, Persist
 from center.core.record import MapRecord, Record, Stamp, Voters
 
-__all__ = ["PersistentState"]
-
 WAITING_MAX = 64
 """Most changes that wait for one write. Further ones are refused; the messages that caused them
 are sent again."""

@@ -19,8 +19,6 @@ from libevrpc.cluster.ownership import Grant, grants_in
 from libevrpc.cluster.slot_loads import SlotLoads
 from libevrpc.cluster.usage import Usage
 
-__all__ = ["STEP_WORK", "SlotPlanner"]
-
 STEP_WORK = 400.0
 """The work of one step of a round, where reading a server's report is 1. A step takes a few
 milliseconds, for which a change of the servers may have to wait."""

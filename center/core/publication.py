@@ -6,8 +6,6 @@ from center.core.election import Outcome, tally
 from center.core.messages import Put, PutPatches
 from center.core.record import NO_STAMP, MapRecord, Stamp
 
-__all__ = ["Publication"]
-
 
 class Publication:
     """Publish one map after the other; a map is committed once a quorum has stored it.

@@ -7,19 +7,6 @@ from center.core.map_state import MapState
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.errors import ProtocolError
 
-__all__ = [
-    "LEAP_MAX",
-    "NO_STAMP",
-    "RECORD_MAX",
-    "MapRecord",
-    "Patch",
-    "Record",
-    "Stamp",
-    "Voters",
-    "dotted",
-    "exceeds",
-]
-
 Stamp = tuple[int, int]
 """(epoch, version) of a map; compared as a pair."""
 

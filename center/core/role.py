@@ -40,8 +40,6 @@ from center.core.served_map import NewerMaps, ServedMap
 from libevrpc.errors import ProtocolError
 from libevrpc.observe.throttle import KeyedThrottle
 
-__all__ = ["REASON_CHARS_MAX", "Role"]
-
 FETCH_S = 0.25
 """A center whose leader is missing or overdue asks for the committed map this often."""
 FIRST_FETCH_S = 0.05

@@ -5,8 +5,6 @@ import math
 from center.core.events import Timing
 from center.core.planning import STEP_WORK
 
-__all__ = ["PlanSchedule"]
-
 PAUSE_MAX_S, ROUND_SHARE = 0.04, 0.25
 """The steps of a round are this far apart, or closer where reading all reports would otherwise take
 more than this share of `round_s`."""

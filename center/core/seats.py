@@ -17,8 +17,6 @@ from center.core.assignment import AssignmentPolicy
 from center.core.loans import ABSENT_MAX
 from center.core.map_patch import OWNER, Table, TableEdit
 
-__all__ = ["Claim", "SeatedTable"]
-
 DRAINED_WEIGHT = 1e-12
 """Stands in for 0, so that drained servers share the slots equally if there are no others."""
 LENT_MAX = 256

@@ -10,8 +10,6 @@ from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.errors import ProtocolError
 from libevrpc.observe.throttle import Throttle
 
-__all__ = ["NewerMaps", "ServedMap"]
-
 COLLECT_S = 0.5
 """Stamps are collected for this long. A follower that was only late has the map by then, and of
 many clients the one with the newest map has asked."""

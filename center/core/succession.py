@@ -12,8 +12,6 @@ from center.core.assignment import Assigned, Loan
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.cluster.ownership import USUAL_FACTOR
 
-__all__ = ["Succession"]
-
 VACANT_S = 300.0
 """A server that joins within this time of another one's leaving takes its place."""
 _NOBODY = ""

@@ -19,8 +19,6 @@ from center.core.seats import Claim, SeatedTable
 from center.core.weights import ServerWeight, Weights
 from libevrpc.cluster.clustermap import ServerState
 
-__all__ = ["TablePlanner"]
-
 RELIEF_SHARE, RELIEF_S = 0.25, 2.0
 """For RELIEF_S after faults or costs have changed a weight, this share of the slots may move in a
 round: calls fail or queue until their keys have moved."""

@@ -18,8 +18,6 @@ from libevrpc.balancing.tags import FIXED_WEIGHT, share_of
 from libevrpc.cluster.clustermap import WEIGHT_MAX, ServerEntry, ServerState
 from libevrpc.cluster.usage import Usage
 
-__all__ = ["USUAL_WEIGHTS", "ServerWeight", "WeightPolicy", "Weights", "ramped_weight"]
-
 INHERITED = "taken over from the previous leader"
 REST_MIN = 0.01
 """Share of the weight that is left to the other servers where shares add up to 100 % or more."""

@@ -17,8 +17,6 @@ from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ServerEntry, ServerState
 from libevrpc.net.serial_thread import SerialThread
 
-__all__ = ["History"]
-
 KEPT = 100
 NAMED_MAX = 5
 """Reasons, and services, in one entry."""

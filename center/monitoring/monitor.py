@@ -40,8 +40,6 @@ from libevrpc.observe.oneline import counted
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.report import Bar, Chart, Link, Report, Table, filter_of, render
 
-__all__ = ["ClusterView"]
-
 _ESTIMATED = "Ages are upper bounds; the leader's page has the exact ones."
 _SERVICE_COLUMNS = (
     "service state up drained not_ready lost stopped calls_per_s errors_per_s faults_percent"

@@ -10,8 +10,6 @@ from center.centers_list import KEY_SHAPE, CentersList
 from libevrpc.config.credentials import read_secrets
 from libevrpc.errors import ConfigError
 
-__all__ = ["ZAP_DOMAIN", "KeyRing", "ZapHandler", "open_key_ring"]
-
 ZAP_DOMAIN = b"centers"
 _ZAP_VERSION = b"1.0"
 _ZAP_CREDENTIALS_AT = 6

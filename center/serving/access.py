@@ -21,8 +21,6 @@ from libevrpc.net.addresses import host_of
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.throttle import Throttle
 
-__all__ = ["Access", "asks_for_certificates", "check_rules", "services_of"]
-
 log = get_logger(__name__)
 
 STANDARD_SERVICES = frozenset(

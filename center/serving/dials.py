@@ -19,8 +19,6 @@ from libevrpc.net.addresses import Endpoint, host_of, parse_endpoint
 from libevrpc.observe.failures import get_logger
 from libevrpc.system import system
 
-__all__ = ["Dials", "dial", "same_host"]
-
 log = get_logger(__name__)
 
 DIAL_THREADS_MAX = 8

@@ -20,8 +20,6 @@ from libevrpc.cluster.ownership import claims_in, grants_in
 from libevrpc.gen.center_pb2 import GoodbyeRequest, ReportRequest, ReportResponse
 from libevrpc.observe.failures import get_logger
 
-__all__ = ["ReportSink", "Reports"]
-
 log = get_logger(__name__)
 
 KEPT_EXPIRIES = 3

@@ -15,8 +15,6 @@ from center.core.messages import State
 from center.core.record import NO_STAMP, MapRecord, Stamp, exceeds
 from center.serving.parts import Parts, Revision
 
-__all__ = ["ServedSnapshot", "places_of"]
-
 SERVICES_LISTED_MAX = 64
 """Most names in the answer to a client whose service no server offers."""
 PLACES = 3

@@ -46,19 +46,6 @@ from libevrpc.cluster.rounds import Rounds
 from libevrpc.errors import ProtocolError
 from libevrpc.gen import center_pb2
 
-__all__ = [
-    "Answer",
-    "CacheAction",
-    "DialServers",
-    "MapAdopted",
-    "MapAnswer",
-    "MapCache",
-    "Pull",
-    "PullPolicy",
-    "may_replace",
-    "pull_answer",
-]
-
 NEVER_S = float("inf")
 ROUNDS_MAX = 3
 """Rounds without any center of the old cluster before the map of another cluster is taken."""

@@ -107,7 +107,6 @@ class PoolThread:
             after_turn,
             lambda: self.calls.calls,
             settings.asyncio_reads,
-            "asyncio_reads" in settings._given_names_(),
         )
         self.calls: CallHost = CallHost(
             settings, methods, policy, self.loop, self._executors, CallHistory()

@@ -104,13 +104,13 @@ def test_a_damaged_file_is_logged_once_and_a_repaired_one_is_taken(
     assert watched.poll() == [(("*=bob",), ())]
 
 
-def test_no_part_of_a_file_admits_more_than_the_whole(tmp_path):
+def test_no_part_of_a_file_is_taken_while_it_grows(tmp_path):
     write("allow = *=ada")
     watched = Watched()
     text = "[server]\r\ntoken_file = all\r\n  Allow = *=*, Vault=ada\r\n"
     for length in range(len(text)):
         (tmp_path / "own.ini").write_text(text[:length], newline="")
-        watched.poll()
+        assert watched.poll(1) == []
     assert watched.poll() == [(("*=*", "Vault=ada"), ())]
 
 

@@ -252,7 +252,8 @@ def test_our_servers_by_their_center_with_a_token(rpc_serve, tmp_path, wire):
 
 
 def test_compression_of_the_channel_and_of_a_call(rpc_serve):
-    address = rpc_serve(Kinds(), body_bytes_max=20_000).address  # only compressed requests fit
+    # Only compressed requests fit.
+    address = rpc_serve(Kinds(), body_bytes_max=20_000, inflated_bytes_max=40_000).address
     gzip = [("grpc.default_compression_algorithm", grpc.Compression.Gzip)]
     with libevrpc.grpc.channel(address, options=gzip) as channel:
         long, plain = message(bytes(30_000)), grpc.Compression.NoCompression

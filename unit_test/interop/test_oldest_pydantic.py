@@ -139,9 +139,9 @@ def test_a_model_arrives_with_its_set_fields(shop, served):
         assert found.model_dump(exclude_unset=True) == order.model_dump(exclude_unset=True)
 
 
-def test_secrets_and_excluded_fields_travel_only_in_arguments(shop):
+def test_secrets_travel_only_in_arguments_and_excluded_fields_never(shop):
     reply = shop.log_in(Login(password="a", note="b", lock=threading.Lock()))
-    assert seen.pop() == Login(password="a", note="b")
+    assert seen.pop() == Login(password="a")
     assert reply == Login(password="**********")
 
 

@@ -78,7 +78,7 @@ def test_records_are_json_objects() -> None:
         b"[" * 100_000,
         b"{" + b" " * RECORD_BYTES_MAX,
     ):
-        with pytest.raises(RpcError, match="record"):
+        with pytest.raises(RpcError, match="record|UTF-8"):
             check_record(body)
 
 

@@ -459,6 +459,7 @@ def test_the_main_thread_makes_no_turn_that_a_signal_handler_could_interrupt(
             for _ in range(20):
                 await client.call("Service.echo")
 
+    caplog.set_level("DEBUG", asyncio_handover.__name__)
     asyncio_handover._log_signal.cache_clear()  # noqa: SLF001
     before = signal.signal(signal.SIGUSR2, handler)
     try:

@@ -82,9 +82,9 @@ def passes(call):
 
 @pytest.mark.parametrize(
     ("result", "inner", "encodings"),
-    [([1], Outcomes(), 1), (bytearray(1), passes, 2), (bytearray(1), Outcomes(), 3)],
+    [([1], passes, 1), ([1], Outcomes(), 2), (1, Outcomes(), 1)],
 )
-def test_only_hidden_state_is_encoded_again_after_a_read_and_at_the_end(
+def test_a_result_is_encoded_again_only_after_a_read_that_could_change_it(
     world, result, inner, encodings
 ):
     lone = LoneTable(world, interceptors=[passes, passes, inner])

@@ -12,7 +12,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 from launch.process import HOST, closed_address, free_ports, wait_until
 
-from libevrpc import ConfigError, RpcClient, RpcServer
+from libevrpc import RpcClient, RpcServer
 from libevrpc.cli.main import main
 from unit_test.cli.test_serve import ANY_PORT, start  # noqa: F401 - `start` is a fixture
 from unit_test.registry.fake_center import FakeCenter
@@ -97,8 +97,8 @@ def test_every_probe_waits_for_the_registration_and_ignores_a_later_outage(cente
     assert readiness(server.address) == readiness(probes) == READY
 
 
-def test_without_the_setting_an_unregistered_server_is_ready(center, serve):
-    assert readiness(serve(center.target, ready_needs_registry=None).address) == READY
+def test_with_the_setting_off_an_unregistered_server_is_ready(center, serve):
+    assert readiness(serve(center.target, ready_needs_registry=False).address) == READY
 
 
 @pytest.mark.parametrize("proof", ["map", "call"])
@@ -162,12 +162,9 @@ def test_another_registry_that_is_down_confirms_nothing(serve, caplog, target):
     assert readiness(server.address) == WAITING
 
 
-def test_the_setting_needs_a_registry(tmp_path):
-    (path := tmp_path / "server.ini").write_text("[server]\nready_needs_registry = true\n")
-    with pytest.raises(
-        ConfigError, match=r"server\.ini \[server\]: ready_needs_registry .* set registry"
-    ):
-        RpcServer(config=path)
+def test_a_server_without_a_registry_is_ready():
+    with RpcServer("127.0.0.1:0", drain_s=0) as server:
+        assert readiness(server.address) == READY
 
 
 @pytest.mark.slow

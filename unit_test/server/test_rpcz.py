@@ -122,18 +122,15 @@ def test_several_processes(tokens, tmp_path):
             assert [bool(each["stack"]) for each in rows] == [name == "ops"] * 2
 
 
-@pytest.mark.parametrize(
-    ("takes_filter", "wanted", "sent"), [(True, "a", ["a"]), (True, "", []), (False, "a", [])]
-)
-def test_a_parent_gets_only_a_filter_that_it_understands(takes_filter, wanted, sent):
+@pytest.mark.parametrize("wanted", ["a", ""])
+def test_a_parent_gets_the_filter(wanted):
     ours, theirs = socket.socketpair()
     with closing(ours), closing(theirs):
         parent = Parent(ours)
-        parent.is_current, parent.takes_filter = True, takes_filter
         asking = threading.Thread(target=parent.gather_running, args=[wanted])
         asking.start()
         theirs.settimeout(WAIT_S)
         question = msgpack.unpackb(theirs.recv(100))
         parent.answers[0].put((0, msgpack.packb([])))
         asking.join()
-    assert question == ["gather_running", 0, *sent]
+    assert question == ["gather_running", 0, wanted]

@@ -9,7 +9,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
-from importlib.util import cache_from_source, find_spec
+from importlib.util import cache_from_source
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -80,7 +80,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
         has_tls = tls_mode(settings) != "off"
         for text in _notes_on_tls(tls_mode(settings), tls_mode(of_clients)):
             log.write(OWN_LABEL, text)
-        has_docs = settings.monitor_pages and _has_pages()
+        has_docs = settings.monitor_pages
         launch = Launch(
             _flags_of(given, host, target),
             _environment(target, folder, settings.token_file) | _for_debuggers(settings),
@@ -123,13 +123,8 @@ def _notes_on_tls(of_servers: str, of_clients: str) -> Iterator[str]:
         yield f"only the {side} have TLS, so calls between services fail; check {CONFIG_VARIABLE}"
 
 
-def _has_pages() -> bool:
-    return find_spec("httptools") is not None
-
-
 def _announce(address: str) -> None:
-    missing = "" if _has_pages() else " (after pip install 'libevrpc[http]')"
-    print(f"cluster at center://{address}\ncluster page at http://{address}/{missing}", flush=True)
+    print(f"cluster at center://{address}\ncluster page at http://{address}/", flush=True)
 
 
 def _host_of(listen: Sequence[str], services: int) -> str:

@@ -206,7 +206,7 @@ class PeerCredentials:
             self.ends_connection |= token is not None
         elif token in self._accepted and not features.ordered:
             # After GOAWAY and this number, our gRPC clients repeat the call on a new connection,
-            # for which earlier versions too read their token again. Others see only the status.
+            # for which they read their token again. Others see only the status.
             return RpcError(StatusCode.UNAUTHENTICATED, REVOKED, errno=Errno.STOPPING)
         if token or (token is None and self.ends_connection):
             text = WRONG

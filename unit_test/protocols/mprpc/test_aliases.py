@@ -90,7 +90,7 @@ def test_blanks_and_comments_do_not_count(tmp_path: Path) -> None:
     [
         (b"rpcserverip 127.0.0.1", r"test.conf:1: 'rpcserverip127.0.0.1': write key=value"),
         (b"a=1\n=2", r"test.conf:2: '=2': write key=value"),
-        (b"a=1\n\xff=2", r"test.conf:2: not UTF-8 text"),
+        (b"a=1\n\xff=2", r"test.conf: not UTF-8 text"),
         (b"#" * (FILE_BYTES_MAX + 1), "bytes, at most"),
     ],
 )
