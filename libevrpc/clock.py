@@ -4,8 +4,6 @@ import time
 
 from libevrpc.system import system
 
-__all__ = ["IMPORTED_S", "boottime_s", "monotonic_s", "unix_s"]
-
 monotonic_s = time.monotonic
 """Returns seconds that never go back and stand still while the machine sleeps. Any thread.
 

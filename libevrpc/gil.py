@@ -7,8 +7,6 @@ Free-threaded Python turns its GIL on for good when it imports an extension that
 import os
 import sys
 
-__all__: list[str] = []  # Programs ask `sys` themselves.
-
 IS_FREE_THREADED = "free-threading" in sys.version
 """The interpreter can run without the GIL. That guide names this test."""
 TURNED_ON = (

@@ -404,16 +404,6 @@ def modules_of(node: ast.AST) -> list[str]:
     return [each.name for each in node.names] if isinstance(node, ast.Import) else []
 
 
-def test_public_modules_say_what_is_public() -> None:
-    require_none(
-        [
-            f"{named(path)}: no __all__"
-            for path in sorted((ROOT / "libevrpc").glob("*.py"))
-            if path.name != "__init__.py" and "\n__all__" not in path.read_text()
-        ]
-    )
-
-
 @pytest.mark.parametrize(
     ("pattern", "remedy"),
     [

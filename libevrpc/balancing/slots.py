@@ -297,9 +297,3 @@ class SlotTable[AnyMember: Member]:
     def owner_of(self, key: bytes) -> AnyMember:
         """Return the member that owns the slot of `key`."""
         return self.members[self._owners[crc32(key) & self._mask]]
-
-    def ranking(self, slot: int) -> tuple[AnyMember, ...]:
-        """Return all members: the owner of the slot, then its backups in order."""
-        owner = self._owners[slot]
-        rest = (index for index in self.ring().walk(slot) if index != owner)
-        return (self.members[owner], *(self.members[index] for index in rest))

@@ -11,7 +11,7 @@ from typing import Protocol
 from libevrpc.cli.arguments import EARLY_LOGGERS, Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
 from libevrpc.cli.version import PrintVersion
-from libevrpc.errors import ConfigError, EvrpcError
+from libevrpc.errors import EvrpcError
 from libevrpc.net.allocator import owning_process
 
 
@@ -134,14 +134,8 @@ def _run_center(words: list[str]) -> int:
     """Run a center; return its exit status.
 
     The package `center` is found by its entry point, since libevrpc must not import it.
-
-    Raises:
-        ConfigError: the package `center` is not installed.
     """
     from importlib.metadata import entry_points
 
-    found = entry_points(group="libevrpc.commands", name="center")
-    if not found:
-        raise ConfigError("the package `center` is not installed beside libevrpc: install it again")
-    main_of_center: Callable[..., int] = next(iter(found)).load()
+    main_of_center: Callable[..., int] = entry_points(group="libevrpc.commands")["center"].load()
     return main_of_center(words, program="libevrpc center")

@@ -39,7 +39,8 @@ def parse_ini(text: str, path: str) -> Sections:
     try:
         parser.read_file((line.lower() if line[:1] == "[" else line for line in lines), path)
     except (configparser.DuplicateSectionError, configparser.DuplicateOptionError) as exc:
-        raise ConfigError(f"{path}:{exc.lineno}: this section or key is there already") from None
+        name = getattr(exc, "option", f"[{exc.section}]")
+        raise ConfigError(f"{path}:{exc.lineno}: {name} is there already") from None
     except configparser.MissingSectionHeaderError as exc:
         raise ConfigError(f"{path}:{exc.lineno}: the file must begin with a [section]") from None
     except configparser.ParsingError as exc:

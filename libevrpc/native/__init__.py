@@ -27,15 +27,6 @@ from typing import Any, cast
 from libevrpc.gil import IS_FREE_THREADED
 from libevrpc.system import system
 
-__all__ = [
-    "DESCRIPTION",
-    "IN_USE",
-    "Lock",
-    "accelerated",
-    "replace_time",
-    "replaceable",
-]
-
 
 def _load() -> tuple[ModuleType | None, str]:
     if os.environ.get("LIBEVRPC_PURE", "").strip().lower() not in ("", "0", "false", "no", "off"):

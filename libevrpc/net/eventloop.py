@@ -68,7 +68,7 @@ class EventLoop:
     Args:
         name: names the thread, and the loop in the log.
         clock: decides when timers are due; None: the monotonic clock. A test that advances its own
-            clock calls `run_once` instead of `start`.
+            clock makes the turns itself, and does not call `start`.
     """
 
     def __init__(self, name: str, clock: Callable[[], float] | None = None) -> None:
@@ -96,19 +96,6 @@ class EventLoop:
     def start(self) -> None:
         """Start the thread. Once."""
         self._thread.start()
-
-    def run_once(self) -> None:
-        """Make one turn on the calling thread, without waiting. For a loop that is not started."""
-        assert self._thread.ident is None, f"loop {self.name} has a thread of its own"
-        thread = get_ident()
-        self.poller.owner = thread
-        LOOP_THREADS[thread] = self.poller
-        try:
-            self.poller.poll(0.0, True)
-            self._finish_turn()
-        finally:
-            self.poller.owner = 0
-            del LOOP_THREADS[thread]
 
     def post(self, job: Callable[[], object]) -> bool:
         """Queue `job` for the loop thread; return False if the loop is closed. Any thread.

@@ -83,27 +83,22 @@ TargetParser = Callable[[str, str], Target]
 _NO_QUERY: Mapping[str, str] = MappingProxyType({})
 
 
-def parse_target(text: str, parsers: Mapping[str, TargetParser] | None = None) -> Target:
-    """Read a target. Any thread.
-
-    Args:
-        text: see the module's docstring.
-        parsers: scheme -> parser; None: TARGET_PARSERS.
+def parse_target(text: str) -> Target:
+    """Read a target, as the module's docstring describes it. Any thread.
 
     Raises:
         ConfigError: it is invalid; the text shows what would be right.
     """
-    known = TARGET_PARSERS if parsers is None else parsers
     scheme, mark, rest = text.partition("://")
-    if not mark and (meant := _corrected(text, known)):
+    if not mark and (meant := _corrected(text)):
         raise ConfigError(f"target {text!r}: did you mean {meant}?")
     if not mark or text.startswith(UNIX_PREFIX):
         return Target(DIRECT, (parse_endpoint(text),), "", _NO_QUERY, text)
-    parser = known.get(scheme)
+    parser = TARGET_PARSERS.get(scheme)
     if parser is None:
-        raise ConfigError(_unknown_scheme(text, scheme, known))
+        raise ConfigError(_unknown_scheme(text, scheme))
     second = _NEXT_TARGET.search(rest)
-    if second is not None and second[1] in known:
+    if second is not None and second[1] in TARGET_PARSERS:
         raise ConfigError(f"target {text!r}: two targets? write a blank before {second[1]}://")
     return parser(text, rest)
 
@@ -135,10 +130,10 @@ _ALIASES = MappingProxyType({"zookeeper": "zk", "etcd3": "etcd", "centers": "cen
 """Schemes that do not exist -> those that users mean by them."""
 
 
-def _corrected(text: str, known: Mapping[str, TargetParser]) -> str:
+def _corrected(text: str) -> str:
     """Return the correct form of a target with half a scheme, or of a list without one."""
     scheme, colon, rest = text.partition(":")
-    if colon and scheme.lower() in known and ":" in rest:
+    if colon and scheme.lower() in TARGET_PARSERS and ":" in rest:
         return f"{scheme.lower()}://{rest.lstrip('/')}"
     parts = [part.strip() for part in text.split(",")]
     if len(parts) > 1 and all(map(_is_address, parts)):
@@ -155,7 +150,7 @@ def _is_address(text: str) -> bool:
     return True
 
 
-def _unknown_scheme(text: str, scheme: str, known: Mapping[str, TargetParser]) -> str:
+def _unknown_scheme(text: str, scheme: str) -> str:
     if scheme.endswith("s") and scheme[:-1] in TLS_SCHEMES:  # the nearest name would drop TLS
         advice = f"write {scheme[:-1]}:// with the option tls=required"
         if scheme == "https":
@@ -164,9 +159,9 @@ def _unknown_scheme(text: str, scheme: str, known: Mapping[str, TargetParser]) -
                 " etcd://, consul:// or http:// with the option tls=required"
             )
         return f"target {text!r}: {advice}"
-    names = sorted({*known, "unix"})
+    names = sorted({*TARGET_PARSERS, "unix"})
     alias = _ALIASES.get(scheme.lower(), "")
-    near = [alias] if alias in known else closest(scheme.lower(), names)
+    near = [alias] if alias in TARGET_PARSERS else closest(scheme.lower(), names)
     rest = text.partition("://")[2]
     plain = scheme.lower() in _TRANSPORTS and _is_address(rest)
     meant = f"{near[0]}://" if near else rest if plain else ""

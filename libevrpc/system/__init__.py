@@ -5,8 +5,6 @@ import time
 
 from libevrpc.system.base import System
 
-__all__ = ["system"]
-
 system: System
 if sys.platform == "win32":
     from libevrpc.system.windows import Windows

@@ -16,6 +16,7 @@ from libevrpc.balancing.slots import SlotTable
 from libevrpc.balancing.state import EndpointState
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.net.addresses import Endpoint
+from unit_test.balancing.ranking import ranking
 
 A, B, C = (Endpoint(host, 1) for host in "abc")
 ALL = EndpointSet((A, B, C))
@@ -154,7 +155,7 @@ def test_unmeasured_endpoint_counts_as_average() -> None:
 def test_key_goes_to_the_owner_then_to_its_backups() -> None:
     slots = table(*[1] * 16)
     balancer = made("round_robin", EndpointSet((A, B, C), slots))
-    second, third = slots.ranking(slots.slot_of(b"k"))[1:]
+    second, third = ranking(slots, slots.slot_of(b"k"))[1:]
     assert [balancer._pick_(0.0, b"k") for _ in range(3)] == [B, B, B]
     assert balancer._pick_(0.0, b"k", (B,)) == second
     assert balancer._pick_(0.0, b"k", (B, second)) == third
@@ -168,7 +169,7 @@ def test_key_avoids_servers_of_weight_zero_until_no_other_is_left() -> None:
     members = (A, draining, C)
     slots = table(*[1] * 16, members=members)
     balancer = made("p2c", EndpointSet(members, slots))
-    stand_in, other = (e for e in slots.ranking(slots.slot_of(b"k")) if e is not draining)
+    stand_in, other = (e for e in ranking(slots, slots.slot_of(b"k")) if e is not draining)
     assert balancer._pick_(0.0, b"k") == stand_in
     assert balancer._pick_(0.0, b"k", (stand_in, other)) == draining
 

@@ -17,6 +17,7 @@ from libevrpc.balancing.slots import (
     slots_of_client,
 )
 from libevrpc.net.addresses import Endpoint
+from unit_test.balancing.ranking import ranking
 
 
 def members_of(count: int) -> list[Endpoint]:
@@ -71,16 +72,16 @@ def test_key_slot_is_the_low_bits_of_its_crc() -> None:
 def test_owner_comes_first_then_every_other_member_once() -> None:
     table = SlotTable(members_of(5), owners_of(*[slot % 5 for slot in range(64)]))
     for slot in range(64):
-        ranking = table.ranking(slot)
-        assert ranking[0] is table.owner(slot) is table.members[slot % 5]
-        assert sorted(e.address for e in ranking) == [e.address for e in table.members]
+        order = ranking(table, slot)
+        assert order[0] is table.owner(slot) is table.members[slot % 5]
+        assert sorted(e.address for e in order) == [e.address for e in table.members]
 
 
 def test_two_holders_of_one_table_rank_alike() -> None:
     first = SlotTable(members_of(9), owners_of(*[7] * 16))
     second = SlotTable(members_of(9), owners_of(*[7] * 16))
-    assert [first.ranking(slot) for slot in range(16)] == [
-        second.ranking(slot) for slot in range(16)
+    assert [ranking(first, slot) for slot in range(16)] == [
+        ranking(second, slot) for slot in range(16)
     ]
 
 

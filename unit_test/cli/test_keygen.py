@@ -520,7 +520,7 @@ def test_an_upgrade_gives_the_files_of_a_new_folder_and_may_be_repeated(cluster,
         settings("server", "stock")
     assert keygen("upgrade keys/stock") == {"changed": ["keys/stock/libevrpc.ini"], "notes": []}
     assert len(keygen("upgrade keys/center-1/libevrpc.ini")["changed"]) == 1
-    shown = "changed keys/center-2/libevrpc.ini\nkeys is up to date\n"
+    shown = "changed keys/center-2/libevrpc.ini\nkeys is up to date now\n"
     assert run("keygen", "upgrade", "keys").out == shown
     assert contents() == new
     assert keygen("upgrade keys") == {"changed": [], "notes": []}
@@ -551,10 +551,9 @@ def test_an_upgrade_that_meets_a_mistake_changes_nothing(cluster, refuse):
     refuse("upgrade keys --name ops", "for a token")
 
 
-def test_other_commands_work_on_an_older_folder_and_name_the_upgrade(cluster, keygen):
+def test_other_commands_work_on_an_older_folder(cluster, keygen):
     as_in_0_5_0("center-1")
     for line in ("identity keys/orders --serves Orders", "cluster keys --renew"):
-        assert "`libevrpc keygen upgrade keys`" in keygen(line)["notes"][-1]
+        keygen(line)
     keygen("upgrade keys")
     assert "Orders=orders" in settings("center", "center-1").register
-    assert "upgrade" not in keygen("cluster keys --renew")["notes"][-1]

@@ -37,6 +37,7 @@ THREAD = """
 over, folder = threading.Event(), tempfile.TemporaryDirectory(dir=".", prefix="imported")
 threading.Thread(target=over.wait, name="feeder").start()
 """
+FORK = "--start-method", "fork"
 HEADERS = {"Content-Type": "application/json", "Accept": "*/*"}
 RESTARTS = "libevrpc.process_index()"
 SLOW_SAVES = """
@@ -62,10 +63,14 @@ idle_pool = ThreadPoolExecutor()
 
 
 @pytest.fixture
-def serve(start, tmp_path):  # noqa: F811
-    def serve(*flags, setup="", target="model:Model"):
+def serve(start, tmp_path, monkeypatch):  # noqa: F811
+    def serve(*flags, setup="", target="model:Model", parent_imports=False):
         (tmp_path / "setup").write_text(setup)
         words = target, *ANY_PORT, "--processes", "2", *flags
+        if parent_imports:  # Without flags, only the import shows whether it makes its own server.
+            monkeypatch.setenv("LIBEVRPC_SERVER_LISTEN", "127.0.0.1:0")
+            monkeypatch.setenv("LIBEVRPC_SERVER_PROCESSES", "2")
+            words = target, *flags
         return start(*words, command=("-B", "-m", "libevrpc", "serve"))
 
     shutil.copy(Path(__file__).with_name("served_model.py"), tmp_path / "model.py")
@@ -79,19 +84,18 @@ def ask_each(program, *words):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("setup", "reason"),
+    "setup",
     [
-        (THREAD, "the program's threads (feeder)"),
-        ("pool = ProcessPoolExecutor(1)", "process pool"),
-        ("pool = ProcessPoolExecutor(1); pool.submit(int).result()", "threads"),
-        ("device = libevrpc.process_index()", "process_index()"),
+        THREAD,
+        "pool = ProcessPoolExecutor(1)",
+        "pool = ProcessPoolExecutor(1); pool.submit(int).result()",
+        "device = libevrpc.process_index()",
     ],
     ids=["thread", "pool", "used-pool", "index"],
 )
-def test_auto_spawns_where_a_fork_is_unsafe_and_logs_why(serve, setup, reason):
-    program = serve(setup=setup).listening()
+def test_a_program_that_cannot_be_forked_is_spawned(serve, setup):
+    program = serve(setup=setup, parent_imports=True).listening()
     assert ask_each(program, "Model.who") == [[0, True, 1], [1, True, 1]]
-    assert reason in program.log
     children = psutil.Process(program.process.pid).children()
     alive = [each for each in children if each.status() != psutil.STATUS_ZOMBIE]
     assert len(alive) == 2 or "pool" in setup  # The parent keeps an unused pool and its helper.
@@ -107,8 +111,8 @@ def test_auto_spawns_where_a_fork_is_unsafe_and_logs_why(serve, setup, reason):
 
 
 @pytest.mark.slow
-def test_auto_forks_beside_numpy_and_opentelemetry_and_children_draw_their_own_numbers(serve):
-    program = serve(setup=SAFE).listening()
+def test_children_forked_beside_numpy_and_opentelemetry_draw_their_own_numbers(serve):
+    program = serve(*FORK, setup=SAFE).listening()
     assert ask_each(program, "Model.who") == [[0, False, 1], [1, False, 1]]
     assert len(set(ask_each(program, "Model.evaluate", "numpy.random.rand()"))) == 2
     assert "WARNING" not in program.log
@@ -116,7 +120,7 @@ def test_auto_forks_beside_numpy_and_opentelemetry_and_children_draw_their_own_n
 
 @pytest.mark.slow
 def test_children_that_keep_a_seeded_generator_say_so_once(serve):
-    program = serve(setup="import numpy\nnumpy.random.seed()").listening()
+    program = serve(*FORK, setup="import numpy\nnumpy.random.seed()").listening()
     assert len(set(ask_each(program, "Model.evaluate", "numpy.random.rand()"))) == 1
     assert program.log.count("draw the same random numbers from NumPy,") == 1
 
@@ -135,7 +139,7 @@ def test_a_forced_fork_warns_of_threads_and_never_shares_a_pool(serve):
 
 @pytest.mark.slow
 def test_a_forked_child_finishes_its_own_work_and_none_of_its_parent(serve, tmp_path):
-    program = serve(target="model:Writer").listening()
+    program = serve(*FORK, target="model:Writer").listening()
     call(program.address, "Writer.write")
     assert program.ends(signal.SIGTERM) == 0
     assert program.process.stdout.read() == "True queued\n", program.log
@@ -235,18 +239,10 @@ def test_the_server_of_a_program_keeps_its_settings_and_its_probes_when_it_spawn
 
 
 @pytest.mark.slow
-def test_a_parent_that_spawns_keeps_the_log_of_a_program_without_threads(serve):
-    setup = f"{OPENMP}\nimport logging; logging.basicConfig(filename='own.log')"
-    os.kill(serve(setup=setup).listening().children()[0]["pid"], signal.SIGKILL)
-    wait_until(lambda: "has ended with signal 9" in (serve.folder / "own.log").read_text())
-
-
-@pytest.mark.slow
 def test_children_do_not_inherit_the_cores_that_the_first_import_has_chosen(serve):
     setup = "cores = sorted(os.sched_getaffinity(0)); os.sched_setaffinity(0, cores[:1])\n"
-    program = serve(setup=setup + OPENMP).listening()
+    program = serve(setup=setup + OPENMP, parent_imports=True).listening()
     assert ask_each(program, "Model.evaluate", "cores") == [sorted(os.sched_getaffinity(0))] * 2
-    assert "the threads of a library" in program.log
 
 
 @pytest.mark.slow
@@ -281,7 +277,7 @@ if libevrpc.process_index() == 0 and not Path("helper").exists():
     (handler := logging.Handler()).flush = threading.Event().wait
     signal.signal(signal.SIGALRM, lambda *_: None), signal.setitimer(signal.ITIMER_REAL, 0.1, 0.1)
 """
-    serve(setup=setup).listening()
+    serve(setup=setup, parent_imports=True).listening()
     with contextlib.suppress(psutil.NoSuchProcess):
         helper = psutil.Process(int((serve.folder / "helper").read_text()))
         assert helper.status() == psutil.STATUS_ZOMBIE
@@ -294,7 +290,7 @@ import signal
 signal.signal(signal.SIGINT, signal.default_int_handler)  # A job in the background ignores it.
 atexit.register(signal.raise_signal, signal.SIGINT)
 """
-    assert serve(setup=setup).process.wait(WAIT_S) == -signal.SIGINT
+    assert serve(setup=setup, parent_imports=True).process.wait(WAIT_S) == -signal.SIGINT
 
 
 @pytest.mark.slow
@@ -446,7 +442,7 @@ def own(*_):  # A handler of libevrpc could call this one, and restart the child
     Path(f"own-{signal.getsignal(signal.SIGHUP) is own:d}").touch()
 signal.signal(signal.SIGHUP, own)
 """
-    program = serve(setup=setup).listening()
+    program = serve(*FORK, setup=setup).listening()
     program.process.send_signal(signal.SIGHUP)
     wait_until(lambda: program.noted("own"))
     assert program.noted("own") == {1}

@@ -44,7 +44,7 @@ def test_no_server_gets_more_calls_than_it_allows(servers: int, tmp_path: Path) 
         calls = [client.future("Gate.enter") for _ in range(2 * servers)]
         names = sorted(entered.get(timeout=WAIT_S) for _ in calls)
         assert names == sorted(2 * [str(number) for number in range(servers)])
-        with pytest.raises(RpcError, match="as they allow") as caught:
+        with pytest.raises(RpcError, match="as (they|it) allows?") as caught:
             client.call("Gate.enter")
         assert caught.value.code is StatusCode.RESOURCE_EXHAUSTED
         with pytest.raises(RpcError, match="as many calls"):

@@ -53,7 +53,6 @@ def registered() -> tuple[Reporter, float]:
     report = sent(reporter.answered(1, PLACES, 0.0))
     assert report == SendReport(2, "c2:1")
     assert reporter.answered(2, PLACES, 0.1) == [Registered("c2:1", 0)]
-    assert reporter.registered
     return reporter, reporter.next_deadline_s()
 
 
@@ -92,8 +91,7 @@ def test_a_stored_center_alone_is_enough() -> None:
     assert reporter.start(0.0) == [SendReport(1, "old:1")]
     reporter = reporter_of(record)
     report = sent(reporter.start(0.0))
-    reporter.answered(report.number, Accepted(), 0.0)
-    assert reporter.registered
+    assert type(changes(reporter.answered(report.number, Accepted(), 0.0))[0]) is Registered
 
 
 def test_dead_owner_costs_one_failed_try_and_gets_its_reports_back() -> None:
@@ -101,7 +99,6 @@ def test_dead_owner_costs_one_failed_try_and_gets_its_reports_back() -> None:
     report = sent(reporter.tick(due_s))
     report = sent(reporter.answered(report.number, GONE, due_s))
     assert report == SendReport(4, "c3:1")
-    assert not reporter.registered
     owners = []
     for _ in range(15):
         reporter.answered(report.number, PLACES, reporter.next_deadline_s() - 1.0)
@@ -166,7 +163,6 @@ def test_goodbye_ends_the_reports() -> None:
     assert reporter.goodbye(0.5) == []
     assert reporter.answered(3, Accepted(), 0.6) == [GoodbyeDone(True)]
     assert reporter.next_deadline_s() == float("inf")
-    assert not reporter.registered
 
 
 def test_a_goodbye_replaces_a_pending_report_and_tries_three_centers_at_most() -> None:
@@ -299,14 +295,12 @@ def test_a_server_is_registered_once_it_is_in_the_map() -> None:
     report = sent(reporter.start(now_s))
     for _ in range(5):
         assert changes(reporter.answered(report.number, UNSEEN, now_s)) == []
-        assert not reporter.registered
         waits.append(round(reporter.next_deadline_s() - now_s, 3))
         now_s = reporter.next_deadline_s()
         report = sent(reporter.tick(now_s))
     assert waits == [0.1, 0.2, 0.4, 0.8, 1.0]
     seen = reporter.answered(report.number, Accepted((), 4), now_s)
     assert changes(seen) == [Registered("c1:1", 4)]
-    assert reporter.registered
     assert reporter.next_deadline_s() == now_s + 1.0
 
 

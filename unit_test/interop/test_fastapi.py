@@ -28,7 +28,15 @@ import libevrpc
 from libevrpc import testing
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec
 from libevrpc.encoding.typed.json_schemas import schemas_of
-from unit_test.support.models import Cents, in_dataclass, model_kind, result_kind, state_of, within
+from unit_test.support.models import (
+    Cents,
+    in_dataclass,
+    model_kind,
+    result_kind,
+    state_of,
+    within,
+    without_excluded,
+)
 
 pytestmark = pytest.mark.live
 SEEDS = range(int(os.environ.get("LIBEVRPC_TEST_SEEDS", "30")))
@@ -103,16 +111,18 @@ def test_an_argument_arrives_as_in_a_local_call(seed):
     hint, make = in_dataclass(kind) if seed % 4 == 0 else kind
     with Both(hint) as both:
         for value in (make(rng) for _ in range(4)):
+            sent = without_excluded(state_of(value))
             for proxy in both.proxies:
                 proxy.take(value)
-                assert state_of(both.taken.pop()) == state_of(value)
+                assert without_excluded(state_of(both.taken.pop())) == sent
             if "Stored(" not in repr(value):  # a call by name cannot know what to leave out
                 both.served.client.future("Both.take", value).result()
-                assert state_of(both.taken.pop()) == state_of(value)
+                assert without_excluded(state_of(both.taken.pop())) == sent
             body = json.dumps({"value": json.loads(Codec(hint).encode(value, JSON))}).encode()
             assert b"salt" not in body
             assert both.ours("take", body) is both.theirs("take", body) is None
-            assert state_of(both.taken.pop()) == state_of(both.taken.pop())
+            theirs, ours = (without_excluded(state_of(both.taken.pop())) for _ in range(2))
+            assert ours == theirs
 
 
 def readable(data):

@@ -7,6 +7,7 @@ import pytest
 
 from libevrpc.net.eventloop import EventLoop, on_any_loop
 from libevrpc.system.polling import READ
+from unit_test.net.turns import run_once
 
 
 @pytest.fixture
@@ -18,7 +19,7 @@ def manual(clock):
 
 def run(loop, job):
     loop.post(job)
-    loop.run_once()
+    run_once(loop)
 
 
 def test_timers_fire_by_the_given_clock_in_order_unless_cancelled(manual, clock):
@@ -30,7 +31,7 @@ def test_timers_fire_by_the_given_clock_in_order_unless_cancelled(manual, clock)
     run(manual, lambda: (arm(60), arm(30), arm(20), manual.cancel(arm(10))))
     for now_s, expected in [(1019.9, []), (1030, [20, 30]), (1060, [20, 30, 60])]:
         clock.advance_to(now_s)
-        manual.run_once()
+        run_once(manual)
         assert (manual.now_s, fired) == (now_s, expected)
 
 
@@ -50,7 +51,7 @@ def test_a_turn_handles_descriptors_then_jobs_then_timers_then_the_hook(manual):
         far.send(b"read")
         run(manual, job)
     assert steps == [b"read", "job", "timer", "hook"]
-    manual.run_once()
+    run_once(manual)
     assert steps[4:] == ["job of the next turn"]
 
 

@@ -77,7 +77,7 @@ def test_two_calls_do_not_share_the_last_place(race, loop):
 def test_two_calls_do_not_share_the_last_place_among_those_that_wait(race, loop, monkeypatch):
     monkeypatch.setattr(waiting, "WAITING_MAX", 1)
     monkeypatch.setattr(ClientCall, "waits_for_room", True)
-    options = replace(ONE_PLACE, calls_wait=True)
+    options = ONE_PLACE
     for _ in race.schedules(*PLACES):
         with closing(Caller(race, loop, Connection, options)) as caller:
             caller.start()

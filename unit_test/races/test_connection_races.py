@@ -25,7 +25,7 @@ pytestmark = pytest.mark.untraced
 
 ENDPOINT = Endpoint("peer", 1)
 OPTIONS = ConnectionOptions(MessageLimits(), calls_max=9, unsent_bytes_max=1000)
-ONE_PLACE = replace(OPTIONS, calls_max=1, calls_wait=True)
+ONE_PLACE = replace(OPTIONS, calls_max=1)
 TIMEOUT_S = 1 / 128
 """It is so short that no heartbeat makes the loop the reader, which would hide a lost wake-up."""
 READER = "channel/shared_reader"

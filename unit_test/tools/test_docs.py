@@ -69,7 +69,6 @@ def test_a_metric_without_a_row_is_named() -> None:
 def test_generated_files_are_up_to_date_and_follow_the_settings(monkeypatch) -> None:
     assert all(path.read_text() == text for path, text in gen_config.wanted_files())
     monkeypatch.setattr(gen_config, "value_text", lambda name, value: "another default")
-    monkeypatch.setattr(gen_config, "rules_table", lambda version: "other rules")
     assert all(
         path.read_text() != text for path, text in gen_config.wanted_files() if path.suffix != ".py"
     )

@@ -22,9 +22,10 @@ from libevrpc.call.exceptions.state import ErrorState, FieldValue, is_plain, res
 from libevrpc.call.exceptions.wording import Wording, names_in
 from libevrpc.encoding.hints import UnreadableHintError, annotations_of, hint_of
 from libevrpc.encoding.typed.builder import check_hint
-from libevrpc.encoding.typed.codec import JSON, Codec
+from libevrpc.encoding.typed.codec import Codec
 from libevrpc.encoding.typed.models.mark import split_note, with_note
 from libevrpc.encoding.typed.places import IMPORT_IT
+from libevrpc.encoding.typed.writing import JSON
 from libevrpc.errors import (
     Errno,
     EvrpcError,

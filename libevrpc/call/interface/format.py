@@ -11,7 +11,8 @@ import msgspec
 from msgspec import UNSET
 
 FORMAT: Final = 2
-"""Format 1 lacks only the declared keys, so the same reader takes it."""
+"""It adds declared keys. Services without one are written in format 1, since `describe` compares
+the texts of servers that may be of different releases."""
 Position = Literal["requests", "results"]
 FACTORY: Final = "<factory>"
 UNSTATED: Final = "<...>"
@@ -155,7 +156,8 @@ class _Interface(_Part, frozen=True):
 def write_interface(services: Iterable[Service]) -> Any:
     """Return services in JSON's types. Their order does not depend on that in which they come."""
     ordered = sorted(services, key=lambda each: (each.name, msgspec.json.encode(each)))
-    return msgspec.to_builtins(_Interface(FORMAT, tuple(ordered)))
+    number = FORMAT if any(each.key for each in ordered) else 1
+    return msgspec.to_builtins(_Interface(number, tuple(ordered)))
 
 
 def read_interface(data: Any) -> tuple[Service, ...]:

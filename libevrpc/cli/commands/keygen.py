@@ -210,7 +210,7 @@ def _upgrade(given: argparse.Namespace) -> None:
         print_json({"changed": list(map(str, changes.files)), "notes": changes.notes})
         return
     changed = (f"changed {path}" for path in changes.files)
-    for line in (*changed, *changes.notes, f"{given.file} is up to date"):
+    for line in (*changed, *changes.notes, f"{given.file} is up to date now"):
         print_line(line)
 
 

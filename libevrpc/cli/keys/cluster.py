@@ -20,7 +20,6 @@ from libevrpc.cli.keys.roster import (
     parse_host,
     read_roster,
 )
-from libevrpc.cli.keys.upgrade import needs_upgrade
 from libevrpc.config.credentials import NOTES
 from libevrpc.config.spelling import nearest
 from libevrpc.config.textfile import read_text
@@ -155,9 +154,6 @@ class Cluster:
         """Write all changes."""
         if self.authority.ends_soon:
             self.notes.append(f"the authority ends on {self.authority.end:%Y-%m-%d}; {self._cure}")
-        if any(needs_upgrade(self.root / name / ini.INI) for name in self.roster.current):
-            command = f"libevrpc keygen upgrade {self.root}"
-            self.notes.append(f"this release refuses some of the ini files; run `{command}`")
         # The roster comes last, so that it names no member whose files a killed command has lost.
         self.changes.put(self.root / AUTHORITY / ROSTER, self.roster.encode())
         self.changes.apply()

@@ -8,7 +8,7 @@ from pathlib import Path
 from libevrpc.cli.keys.changes import LOCK, Changes, locked
 from libevrpc.cli.keys.ini import INI, line_of
 from libevrpc.cli.keys.roster import AUTHORITY
-from libevrpc.config.inifile import parse_ini, read_ini
+from libevrpc.config.inifile import parse_ini
 from libevrpc.config.loading import place_in, values_in
 from libevrpc.config.textfile import cannot_read, decode_text
 from libevrpc.errors import ConfigError
@@ -32,14 +32,6 @@ def upgrade(path: Path) -> Changes:
             raise ConfigError(f"{exc.filename}: {cannot_read(path, exc)}") from None
         changes.apply()
     return changes
-
-
-def needs_upgrade(file: Path) -> bool:
-    """Return True if an ini file can be read, and `upgrade` would change it."""
-    try:
-        return any(_FORMER_KEY in keys for keys in read_ini(file).values())
-    except ConfigError:
-        return False
 
 
 def _files_in(path: Path) -> list[Path]:

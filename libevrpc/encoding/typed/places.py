@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
-from itertools import chain
 from types import NoneType
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
 
@@ -13,7 +12,6 @@ from libevrpc.encoding.typed.records import (
     KEPT_MAX,
     Field,
     Record,
-    is_serializer,
     literals_of,
     record_of,
     records_among,
@@ -66,14 +64,6 @@ def records_in(*hints: Hint) -> list[Record]:
 def holds_records(field: Field) -> bool:
     """Return True if a field may hold an object that is sent as its fields."""
     return bool(records_in(field.hint))
-
-
-@lru_cache(maxsize=KEPT_MAX)
-def serializes_records(field: Field) -> bool:
-    """Return True if a serializer may write the objects in a field in any order or form."""
-    marks = chain.from_iterable(map(marks_of, hints_in(field.hint, in_records=False)))
-    has_serializer = bool(field.serializers) or any(map(is_serializer, marks))
-    return has_serializer and holds_records(field)
 
 
 class _Parts(NamedTuple):

@@ -416,6 +416,5 @@ def _head_of(line: bytes, headers: dict[str, str]) -> HttpHead:
         raise _UnreadableError(400, "Transfer-Encoding needs HTTP/1.1")
     if ", " in headers["host"] if "host" in headers else not is_old:
         raise _UnreadableError(400, "send one Host header")
-    follows = is_chunked or "content-length" in headers
     waits = "expect" in headers and not is_old and _lists(headers, "expect", "100-continue")
-    return HttpHead(method, path, query, version, headers, follows, waits)
+    return HttpHead(method, path, query, version, headers, waits)

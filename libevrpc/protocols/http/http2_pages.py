@@ -260,7 +260,7 @@ def _head_of(fields: list[Field]) -> HttpHead:
     method = headers.pop(":method")
     path, query = path_and_query(headers.pop(":path", ""))
     waits = headers.get("expect", "").lower() == "100-continue"
-    return HttpHead(method, path, query, "2", headers, "content-length" in headers, waits)
+    return HttpHead(method, path, query, "2", headers, waits)
 
 
 def _decoded(value: str) -> str:

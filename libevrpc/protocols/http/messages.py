@@ -40,7 +40,6 @@ class HttpHead:
         query: the undecoded string after the question mark.
         version: `1.0`, `1.1` or `2`.
         headers: the values by lower-case name. Repeated headers are joined by a comma.
-        body_follows: whether the request announced a body, which may be empty.
         waits: whether the client waits for `100 Continue` before it sends the body.
     """
 
@@ -49,7 +48,6 @@ class HttpHead:
     query: str
     version: str
     headers: dict[str, str]
-    body_follows: bool
     waits: bool
 
 

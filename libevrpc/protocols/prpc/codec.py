@@ -452,7 +452,8 @@ class PrpcDecoder(FrameCutter):
 
     def _drop(self, body_bytes: int, meta_bytes: int) -> Dropped:
         if body_bytes > self._limits.body_bytes_max:
-            raise ProtocolError(f"body of {body_bytes} bytes, limit {self._limits.body_bytes_max}")
+            limit = f"{self._limits.body_bytes_max} (the receiver's body_bytes_max)"
+            raise ProtocolError(f"body of {body_bytes} bytes, limit {limit}")
         if meta_bytes > body_bytes:
             return Dropped(f"meta of {meta_bytes} bytes in a body of {body_bytes}")
         raise ProtocolError(f"meta of {meta_bytes} bytes, limit {self._limits.header_bytes_max}")

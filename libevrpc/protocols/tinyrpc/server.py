@@ -170,7 +170,8 @@ class TinyServer(ServerEngine):
         keywords: dict[str, Any] = value if by_name else {}
         is_json = _is_json(call.body)
         if shape.checked:
-            from libevrpc.encoding.typed.codec import JSON, MSGPACK, encode
+            from libevrpc.encoding.typed.codec import encode
+            from libevrpc.encoding.typed.writing import JSON, MSGPACK
 
             kind = JSON if is_json else MSGPACK
             _, keywords = entry.decode(encode(positional or keywords or {}, kind), kind)

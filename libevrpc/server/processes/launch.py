@@ -5,7 +5,7 @@ import os
 import socket
 from dataclasses import replace
 from functools import partial
-from typing import NoReturn, Protocol
+from typing import NoReturn
 
 from libevrpc.errors import ConfigError
 from libevrpc.net.listener import port_of, unbind
@@ -19,6 +19,7 @@ from libevrpc.server.processes.child import ChildServer, Parent, run_child
 from libevrpc.server.processes.fork_server import ForkServer
 from libevrpc.server.processes.group import ProcessGroup
 from libevrpc.server.processes.launcher import Launcher
+from libevrpc.server.processes.libraries import Libraries
 from libevrpc.server.processes.spawner import PARENT_SETTINGS, Command, Inheritance, Spawner
 
 log = logging.getLogger(__name__)
@@ -35,19 +36,6 @@ _EQUAL_NUMBERS = (
     "all processes draw the same random numbers from %s, whose state from before the fork is kept;"
     " for different numbers, call seed() in a start hook"
 )
-
-
-class Libraries(Protocol):
-    """What `libevrpc serve` has noted while it imported a program that it then forks.
-
-    Attributes:
-        idle_threads: the ids of native threads that a forked child does not need.
-    """
-
-    idle_threads: set[int]
-
-    def reseed(self) -> list[str]:
-        """Reseed the global generators in a child; return the libraries that keep their state."""
 
 
 StartPlan = Libraries | Command | Inheritance | None

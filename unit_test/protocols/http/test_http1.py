@@ -90,10 +90,8 @@ def test_a_head_is_read_into_its_parts() -> None:
         "1.1",
     )
     assert head.headers == {"host": "a", "content-length": "5"}
-    assert head.body_follows
     assert not head.waits
     assert last_of(CHUNKED).head.path == "/p q"
-    assert not last_of(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").head.body_follows
 
 
 @pytest.mark.parametrize(

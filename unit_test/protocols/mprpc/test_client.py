@@ -90,7 +90,7 @@ def test_a_finished_call_frees_its_place(address: str, wire: str) -> None:
             assert failed.value.errno == 1009
         held = echo.future(request("hold"), timeout_s=WAIT_S)
         with pytest.raises(RpcError, match="1 calls are in flight to .* already") as failed:
-            echo(request("one too many"))
+            echo.future(request("one too many")).result()
         assert failed.value.errno == 2004
         held.cancel()
 
