@@ -184,8 +184,8 @@ def wrong_names(text: Text) -> Iterator[str]:
             yield f"{text.place(found.start())}: no target `make {found[1]}`"
 
 
-def wrong_in_page(page: Text) -> Iterator[str]:
-    """Yield what is wrong in the marked parts of a page: links, settings, names of the source."""
+def wrong_links(page: Text) -> Iterator[str]:
+    """Yield the links of a page that lead to no file or heading."""
     for found in LINK.finditer(page.text):
         name, _, anchor = found[1].partition("#")
         target = (page.path.parent / name).resolve() if name else page.path
@@ -195,6 +195,11 @@ def wrong_in_page(page: Text) -> Iterator[str]:
             yield f"{page.place(found.start())}: broken link {found[1]}"
         elif anchor and anchor not in anchors(target):
             yield f"{page.place(found.start())}: no heading for the link {found[1]}"
+
+
+def wrong_in_page(page: Text) -> Iterator[str]:
+    """Yield what is wrong in the marked parts of a page: links, settings, names of the source."""
+    yield from wrong_links(page)
     for found in SPAN.finditer(page.text):
         if (given := SETTING.match(found[1])) and given[1] not in settings():
             yield f"{page.place(found.start())}: no setting {given[1]}"
@@ -226,7 +231,12 @@ def missing_rows(page: str) -> Iterator[str]:
 
 def main() -> int:
     """Print each wrong name; return the exit status."""
-    faults = [fault for page in pages() for fault in (*wrong_names(page), *wrong_in_page(page))]
+    faults: list[str] = []
+    for page in pages():
+        if page.path.name == "CHANGELOG.md":  # It must name what no longer exists.
+            faults += wrong_links(page)
+        else:
+            faults += [*wrong_names(page), *wrong_in_page(page)]
     for note in notes():
         faults += wrong_names(note)
         if note.path.name == "__init__.py" and note.line == 1:
