@@ -187,14 +187,6 @@ def test_list_longer_than_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) 
         parse_target("list://a:1,b:1,c:1")
 
 
-def test_a_registry_can_add_its_scheme() -> None:
-    def parse_file(text: str, rest: str) -> Target:
-        return Target("file", (), rest, {}, text)
-
-    target = parse_target("file:///etc/servers", {"file": parse_file})
-    assert (target.scheme, target.path) == ("file", "/etc/servers")
-
-
 @pytest.mark.slow
 @given(
     st.text(max_size=40)

@@ -222,7 +222,7 @@ def test_body_at_the_limit_is_read_and_one_more_byte_is_not() -> None:
     assert isinstance(only(server(), frame(meta, b"x" * room)), Request)
     broken = only(server(), frame(meta, b"x" * (room + 1))[:12])
     assert isinstance(broken, Broken)
-    assert str(broken.error) == "body of 4097 bytes, limit 4096"
+    assert str(broken.error) == "body of 4097 bytes, limit 4096 (the receiver's body_bytes_max)"
 
 
 def test_dropped_frame_is_skipped_without_being_kept() -> None:
