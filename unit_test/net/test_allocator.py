@@ -39,10 +39,13 @@ keep = {"keep_freed_bytes": setting[0]} if setting else {}
 with RpcServer("127.0.0.1:0", **keep) as server, RpcClient(server.address, **keep) as client:
     server.add_object(Mirror())
     client.call("Mirror.back", bytes(message_bytes))
+# A list that grew among the blocks could lie above them, and keep glibc from trimming the heap.
+blocks = [None] * freed_mib
 for _ in range(3):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-    blocks = [b"x" * (1 << 20) for _ in range(freed_mib)]
-    del blocks
+    for size in (1 << 20, 0):
+        for index in range(freed_mib):
+            blocks[index] = b"x" * size
 print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
