@@ -103,7 +103,7 @@ def batched(
 
     An exception in the place of a result fails only that call. One that the handler raises fails
     all calls of its batch, unless the handler is `idempotent`. If there are several, only the log
-    gets its text, except for an `RpcError` or a declared exception.
+    gets it, even if it is an `RpcError` or declared, and the calls fail with UNKNOWN.
 
     An async or inline handler that calls a plain batched method blocks its loop until the batch has
     run.

@@ -136,8 +136,6 @@ class ServerParts:
         policy.check_services(entries)
 
     def _apply_rules(self, settings: ServerSettings) -> None:
-        if settings.allow:
-            self.own_pages.shows_error_texts = False
         with self.state.change_lock:
             rules = {"allow": settings.allow, "admins": settings.admins}
             self.server.settings = adjusted(self.server.settings, rules)

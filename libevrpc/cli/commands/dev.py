@@ -192,6 +192,7 @@ def _environment(target: str, folder: Path, token_file: str) -> dict[str, str]:
     """
     both = {"STATE_DIR": str(folder / "state"), "REGISTRY_TLS": "off"}
     server = {"REGISTRY": target, "ADVERTISE": "", "PROBE_LISTEN": "", "DRAIN_S": str(_DRAIN_S)}
+    server |= {"DEBUG_ERRORS": "true", "ADMINS": "*"}  # The callers are the developer.
     own = {f"{PREFIX}SERVER_{name}": value for name, value in (both | server).items()}
     own |= {f"{PREFIX}CLIENT_{name}": value for name, value in both.items()}
     own |= {TARGET_VARIABLE: target, "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from libevrpc.encoding.hints import Hint
-from libevrpc.encoding.typed.problems import UnfitError, unsendable
+from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, unsendable
 from libevrpc.errors import UsageError
 
 _FIXED_MODULES = ("builtins", "datetime", "decimal", "uuid")
@@ -27,10 +27,10 @@ class Conversion(NamedTuple):
             raise unsendable(f"{type(exc).__name__}: {exc}") from exc
 
     def decoded(self, value: object) -> object:
-        """Return the instance for a received value; raise UnfitError if `decode` fails."""
+        """Return the instance for a received value; raise UnfitError if `decode` refuses it."""
         try:
             return self.decode(value)
-        except Exception as exc:
+        except REFUSALS as exc:
             raise UnfitError(f"{type(exc).__name__}: {exc}") from exc
 
 
@@ -49,8 +49,8 @@ def register_type[Own](
         kind: the class.
         sent_as: the annotation of what travels in its place, such as `str` or `tuple[int, str]`.
         encode: turns an instance into a value of that annotation.
-        decode: turns the received value, which has been validated, into an instance. If it raises
-            an exception, the call fails with the exception's text.
+        decode: turns the received value, which has been validated, into an instance. It refuses
+            the value with a `ValueError`, whose text the caller gets.
 
     Raises:
         UsageError: `kind` is no class or is a built-in type, or a function is not callable.

@@ -336,9 +336,9 @@ def reply_of_page(page: Page, request: HttpRequest) -> HttpReply:
         if isinstance(reply, HttpReply):
             return reply
         raise TypeError(f"a page returns an HttpReply, not {type(reply).__name__}")
-    except BaseException as exc:
+    except BaseException:
         log.exception("page failed path=%s", request.head.path)
-        return refusal(Errno.INTERNAL, f"page failed: {type(exc).__name__}")
+        return refusal(Errno.INTERNAL, "page failed; the server's log has the cause")
 
 
 def _described(key: tuple[Any, ...]) -> tuple[tuple[str, str] | None, HttpCall | HttpReply]:

@@ -45,6 +45,8 @@ def admin_among(names: Iterable[str], admins: Iterable[str]) -> str:
     A caller on loopback is no exception: it may be a proxy that passes on anybody's requests.
     """
     allowed = " ".join(admins).split()
+    if "*" in allowed:
+        return next(iter(names), "anonymous")
     return next((name for name in names if name in allowed), "")
 
 

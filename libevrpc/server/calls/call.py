@@ -28,6 +28,7 @@ Usually the run ends the call, and sets no flag. The flags record the other ways
 - `failed`: the outcome is an error of the handler or of its reply.
 - `cancelled`: a deadline, the caller, a revoked token or a stop has ended the call.
 - `replied_early`: a deferred reply has ended the call, perhaps while the handler was running.
+  Behind a program's interceptors it is *held* instead, and takes the place of the handler's result.
 - `run_over`: the run has not ended the call, and its thread has nothing left to do for it.
 
 The code depends on these rules. In the first three, each of two threads writes before it reads, so
@@ -47,6 +48,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Mapping
 from contextvars import Context
+from functools import partial
 from math import inf
 from threading import get_ident
 from typing import Any, NamedTuple, Protocol, cast
@@ -58,7 +60,6 @@ from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import (
-    ERROR_TEXT_BYTES_MAX,
     ORIGIN_CHARS_MAX,
     STATUS_ERRNO_BASE,
     Errno,
@@ -76,9 +77,7 @@ from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.controller import EndHooks, ServerController, controlled_by
 from libevrpc.server.calls.escapes import Escapes, hop_of
 from libevrpc.server.calls.overload import Ticket
-from libevrpc.server.calls.repeats import Repeats
 from libevrpc.server.calls.stop_notice import StopNotice
-from libevrpc.server.calls.withheld import is_withheld
 from libevrpc.server.processes.forks import end_child
 from libevrpc.server.services.methods import MethodEntry
 
@@ -111,7 +110,7 @@ With the system's numbers they include all after which brpc's clients repeat a c
 
 
 class DeferredOutcome(NamedTuple):
-    """What a deferred reply has sent. Both are None if the call was cancelled instead."""
+    """What a deferred reply has sent or holds. Both are None if the call was cancelled instead."""
 
     result: object
     error: RpcError | None
@@ -353,13 +352,15 @@ class ServerCall(CallCore):
         token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
         end_hooks: see `add_end_hook`; None if none was ever added.
-        leave_interceptors: runs the rest of the interceptors, after a deferred reply was sent.
+        leave_interceptors: runs the rest of the interceptors, once there is a deferred reply.
+        deferral_over: a held reply has become the result, so the call ends like any other.
         seen: the call as the interceptors of a streaming method see it, until it is released.
     """
 
     cancelled = False
     failed = False
     replied_early = False
+    deferral_over = False
     failure_replaced = False
     run_over = False
     was_postponed = False
@@ -473,17 +474,23 @@ class ServerCall(CallCore):
     def finish_run(self, result: object, error: BaseException | None) -> bool:
         """Finish a call whose handler is done; return False if it has ended before or goes on."""
         controller = self.controller  # first: from the next line on, the call may be released
-        reply = self.encoded_reply
-        self.encoded_reply = None  # a program may keep the controller, and with it this call
         self.note_return()
         if self.owner.abandoned:
             end_child(error)
         if type(error) is SetAside:
             self._go_on = error.go_on
             return False
+        return self.finish_with(result, error, controller)
+
+    def finish_with(
+        self, result: object, error: BaseException | None, controller: ServerController | None
+    ) -> bool:
+        """Finish a call whose interceptors have ended; return as `finish_run` does."""
+        reply = self.encoded_reply
+        self.encoded_reply = None  # a program may keep the controller, and with it this call
         if error is None and controller is not None and not self.failure_replaced:
             error = controller.failure
-            if error is None and controller._deferred_:
+            if error is None and controller._deferred_ and not self.deferral_over:
                 return False
         if error is not None:
             return self.owner.finish(self, self.error_of(error, controller, in_reply=False))
@@ -503,6 +510,8 @@ class ServerCall(CallCore):
             # The run had to leave the context first, since only one thread at a time may enter it.
             self.leave_interceptors = None
             self.after_deferred(lambda: context.run(leave))
+        elif self._holds_reply and (controller := self.controller) and controller._deferred_:
+            self.after_deferred(partial(self._send_held, controller))  # The interceptors are over.
         self.run_over = True
         if (go_on := self._go_on) is not None:
             self._go_on = None
@@ -570,8 +579,11 @@ class ServerCall(CallCore):
         assert self.stream is not None
         try:
             data = self.entry.encode(message, self.request.head.content_type)
-            self.stream._check_length_(data)
         except RpcError as error:  # any other exception is logged as one of the handler
+            raise self.owner.escapes.of_reply(self.entry.label, error) from None
+        try:
+            self.stream._check_length_(data)
+        except RpcError as error:
             self.log_unsendable(error)
             raise
         return data
@@ -611,7 +623,11 @@ class ServerCall(CallCore):
         return checked
 
     def log_unsendable(self, error: RpcError) -> None:
-        """Log why a reply cannot be sent, unless the call is one-way and so needs none."""
+        """Log that a limit or the protocol refuses a reply, unless the call needs none.
+
+        The caller gets such a text too, since it has nothing of the reply's content.
+        """
+        error._reason_ = error.text
         if not self.request.oneway:
             with contextlib.suppress(Exception):  # logging runs the program's filters
                 log.error("reply cannot be sent method=%s: %s", self.entry.label, error.text)
@@ -626,29 +642,10 @@ class ServerCall(CallCore):
         if self.owner.abandoned:
             end_child(None if in_reply else exc)
         failure = None if controller is None else controller.failure
-        repeats: Repeats = self.owner.host.policy.repeats
         try:
             if self.stream is not None:
                 self.stream.on_handler_error()
-            sent = exc if in_reply else self.entry.sent_for(exc)
-            if isinstance(sent, RpcError):
-                error = sent
-                if in_reply:
-                    self.log_unsendable(error)
-                elif error._hop_ is not None and not self._has_lost_caller():
-                    error = self.owner.escapes.take(self.entry, error)
-            elif failure is not None and controller and controller._code_is_set_:
-                error = failure  # as with grpcio's base classes, which set a code and then raise
-            elif in_reply and isinstance(exc, Exception):
-                repeats.log_failure(log, "reply cannot be sent", self.entry.label, exc)
-                text = f"reply or its metadata cannot be sent: {_described(exc)}"
-                error = RpcError(StatusCode.INTERNAL, text, errno=Errno.BAD_RESPONSE)
-            else:
-                self.exception = type(exc).__name__
-                if not is_withheld(exc):
-                    repeats.log_failure(log, "handler failed", self.entry.label, exc)
-                text = (controller.details() if controller else "") or _described(exc)
-                error = RpcError(StatusCode.UNKNOWN, text, errno=Errno.INTERNAL)
+            error = self._error_for(exc, controller, in_reply)
             fields = dict(error.details)
             if controller is not None and self.request.engine.features.streams:
                 with contextlib.suppress(TypeError, ValueError):  # the handler may set anything
@@ -660,11 +657,32 @@ class ServerCall(CallCore):
             return sendable
         except BaseException:  # noqa: BLE001 - it is logged
             log_failure(log, "error cannot be sent method=%s", self.entry.label)
-            text = f"the handler has failed with {type(exc).__name__}, which cannot be sent"
-            return RpcError.from_errno(Errno.INTERNAL, text)
+            return RpcError.from_errno(Errno.INTERNAL, "the handler's error cannot be sent")
         finally:
             if failure is not None:  # its frames refer to the controller, which makes a cycle
                 failure.__traceback__ = None
+
+    def _error_for(
+        self, exc: BaseException, controller: ServerController | None, in_reply: bool
+    ) -> RpcError:
+        """Return an error that the handler has made on purpose, or else log it and hide it."""
+        escapes, label = self.owner.escapes, self.entry.label
+        sent = exc if in_reply else self.entry.sent_for(exc)
+        if isinstance(sent, RpcError):
+            if sent._reason_ or self._has_lost_caller() or (in_reply and self.request.oneway):
+                return sent  # It has been logged, or nobody gets it.
+            if sent._hop_ is not None:
+                return escapes.of_nested_call(self.entry, sent)
+            is_invalid = in_reply or sent.errno == Errno.BAD_RESPONSE  # as a declared one may be
+            return escapes.of_reply(label, sent) if is_invalid else sent
+        if controller is not None and controller.failure is not None and controller._code_is_set_:
+            return controller.failure  # grpcio's base classes set a code and then raise
+        if in_reply and isinstance(exc, Exception):
+            return escapes.of_reply(label, exc)
+        self.exception = type(exc).__name__
+        error = escapes.of_exception(label, exc)
+        error.text = (controller.details() if controller else "") or error.text
+        return error
 
     def _has_lost_caller(self) -> bool:
         """Return True if it was cancelled before its deadline, and so were its own calls."""
@@ -678,7 +696,34 @@ class ServerCall(CallCore):
     def finish_deferred(
         self, result: object, error: RpcError | None, controller: ServerController
     ) -> bool:
-        """Send a deferred result or error; return False if the call has ended. Thread-safe."""
+        """Send or hold a deferred result or error; return False if it is late. Thread-safe."""
+        if self._holds_reply and not self.ended:
+            return self._settle(result, error)
+        return self._send_deferred(result, error, controller)
+
+    @property
+    def _holds_reply(self) -> bool:
+        """See `MethodEntry.holds_deferred`. A raw stream needs its reply while the handler runs."""
+        return self.entry.holds_deferred and (self.stream is None or any(self.entry.streams))
+
+    def _send_held(self, controller: ServerController) -> None:
+        assert self.deferred_outcome is not None
+        self._send_deferred(*self.deferred_outcome, controller)
+
+    def deferred_result(self) -> object:
+        """Return the result of a deferred reply for the interceptors, or raise its error."""
+        assert self.deferred_outcome is not None
+        self.deferral_over = self._holds_reply
+        if self.controller is not None:
+            self.controller._drop_cancel_hooks_()
+        result, error = self.deferred_outcome
+        if error is not None:
+            raise error
+        return result
+
+    def _send_deferred(
+        self, result: object, error: RpcError | None, controller: ServerController
+    ) -> bool:
         # A late error still passes `error_of`, which resets a raw stream, unless a reply was sent.
         if self.ended and (error is None or self.replied_early):
             return False
@@ -702,14 +747,17 @@ class ServerCall(CallCore):
                 return
         step()
 
-    def _settle(self, result: object, error: RpcError | None) -> None:
-        outcome = DeferredOutcome(result, error)
+    def _settle(self, result: object, error: RpcError | None) -> bool:
+        """Set `deferred_outcome`, and run the step that waits for it; return False if it is set."""
         with self.owner.lock:
-            self.deferred_outcome = outcome
+            if self.deferred_outcome is not None:
+                return False
+            self.deferred_outcome = DeferredOutcome(result, error)
             step = self._deferred_step
             self._deferred_step = None
         if step is not None:
             step()
+        return True
 
     # -- cancellation -------------------------------------------------------------------
 
@@ -761,16 +809,6 @@ def call_of(controller: ServerController) -> ServerCall:
     return cast(ServerCall, controlled_by(controller))
 
 
-def _described(exc: BaseException) -> str:
-    """Return type and text of an exception; the type alone if it cannot be printed."""
-    try:
-        text = f"{type(exc).__name__}: {exc}"
-    except Exception:
-        log.exception("exception cannot be printed type=%s", type(exc).__name__)
-        text = type(exc).__name__
-    return text[:ERROR_TEXT_BYTES_MAX]
-
-
 def _sendable(error: RpcError, fields: Mapping[Any, object]) -> RpcError:
     """Return the error without what cannot be sent: the caller waits for an answer.
 
@@ -793,6 +831,6 @@ def _sendable(error: RpcError, fields: Mapping[Any, object]) -> RpcError:
     }
     kind = NotServedError if type(error) is NotServedError else RpcError  # No handler has run then.
     sendable = kind(code, str(error.text), errno=errno, details=details)
-    if error._grpc_code_ is None:
-        return sendable
-    return sendable._over_grpc_(error._grpc_code_)
+    sendable._reason_ = error._reason_
+    sendable._grpc_code_ = error._grpc_code_
+    return sendable

@@ -84,7 +84,7 @@ class CallHistory:
                 entry.errors += 1
                 entry.refusals += ending == "refused"
         code = error.code.name
-        text = error.text[:TEXT_CHARS_MAX]
+        text = (error._reason_ or error.text)[:TEXT_CHARS_MAX]
         name = f"{service}/{method}".strip("/")
         call = PastCall(monotonic_s(), name, peer, stages_s, code, text, error.origin)
         with self._lock:

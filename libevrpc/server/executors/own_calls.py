@@ -8,7 +8,7 @@ from weakref import WeakValueDictionary
 from libevrpc.call.batched import OWN_CALLS, Batching
 from libevrpc.net.eventloop import running_asyncio_loop
 from libevrpc.server.calls.call import ServerCall, running_call
-from libevrpc.server.calls.repeats import Repeats
+from libevrpc.server.calls.escapes import Escapes
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.batches import WITHIN, Batcher, Item, TaskBatcher, WorkerBatcher
 from libevrpc.server.executors.turns import Turns, turns_of
@@ -28,12 +28,12 @@ class OwnCalls:
         unfinished: returns the calls that the server has admitted and not finished.
     """
 
-    def __init__(self, context: Context, stop_notice: StopNotice, repeats: Repeats) -> None:
+    def __init__(self, context: Context, stop_notice: StopNotice, escapes: Escapes) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.unfinished: Callable[[], Iterable[ServerCall]] = tuple
         self._context = context
         self._stop_notice = stop_notice
-        self._repeats = repeats
+        self._escapes = escapes
         # By `Turns`, and by loop unless it is the server's. If two threads each make a batcher for
         # a key, these take turns, so no lock is needed.
         self._batchers: WeakValueDictionary[tuple[Turns, object], Any] = WeakValueDictionary()
@@ -42,7 +42,6 @@ class OwnCalls:
         """Connect the batcher of a new method with the server."""
         batcher: Batcher = entry.batcher
         batcher.label = entry.label
-        batcher.declared = entry.declared_kinds
         self._keep(batcher, None)
 
     def start(self) -> None:
@@ -97,7 +96,7 @@ class OwnCalls:
 
     def _keep(self, batcher: Batcher, loop: object) -> Any:
         batcher.context = self._context
-        batcher.repeats = self._repeats
+        batcher.escapes = self._escapes
         batcher.stop_notice = self._stop_notice
         batcher.unfinished = self.unfinished
         self._batchers[batcher.turns, loop] = batcher
@@ -107,16 +106,13 @@ class OwnCalls:
 def _begin_wait(turns: Turns) -> Callable[[], object] | None:
     """Return what ends the caller's wait for a method; None if it has to run the method itself."""
     within = WITHIN.get()
-    return bool if within is None else within.turns.begin_wait(turns)
+    return bool if within is None else within.begin_wait(turns)
 
 
 def _own_item(batcher: Batcher, value: Any, end_wait: Callable[[], object]) -> Item:
-    """Return the item of an own call, with the exceptions that the caller's service declares."""
+    """Return the item of an own call."""
     item = batcher.new_item(None, value)
     item.end_wait = end_wait
     if (call := running_call()) is not None:
         item.scope = call.scope
-        item.declared += call.entry.declared_kinds
-    elif (within := WITHIN.get()) is not None:
-        item.declared += within.declared
     return item

@@ -195,10 +195,11 @@ class Forwarder:
             return
         self._on_forwarded()
         if failure is not None or reply is None:
-            text = f"the key's owner has not answered: {failure.text if failure else ''}"
             is_late = failure is not None and failure.errno == Errno.TIMED_OUT
             code = StatusCode.DEADLINE_EXCEEDED if is_late else StatusCode.UNAVAILABLE
-            call.owner.finish(call, RpcError(code, text))
+            error = RpcError(code, "the key's owner has not answered")
+            error._reason_ = f"{error.text}: {failure.text if failure else ''}"  # has its address
+            call.owner.finish(call, error)
         elif not reply.error_code:
             has_extras = bool(reply.user_fields or reply.attachment or reply.compress_type)
             if has_extras or not call.request.allows_shortcuts:

@@ -14,6 +14,7 @@ from libevrpc.gen.center_pb2 import Digest, Finding
 from libevrpc.observe.failure_counts import Cause
 from libevrpc.registry.backends.center.digest import Counts, Digester, encode
 from libevrpc.registry.backends.center.symptoms import Reading, wire_text
+from libevrpc.server.calls.authentication import admin_among
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.monitoring.running import stacks_of
 from libevrpc.server.monitoring.stacks import Stack, thread_stacks
@@ -45,7 +46,7 @@ class ServerDigests:
     Args:
         dependencies: count the calls of its handlers, by their service.
         standing: returns how it offers its services.
-        readers: returns the setting `admins` if only these may see its stacks.
+        admins: the setting, which changes in place. Only these may see its stacks.
     """
 
     def __init__(
@@ -53,9 +54,9 @@ class ServerDigests:
         threads: ServerThreads,
         dependencies: Mapping[str, Dependencies],
         standing: Callable[[], Standing],
-        readers: Callable[[], Sequence[str] | None],
+        admins: Sequence[str],
     ) -> None:
-        self._readers = readers
+        self._admins = admins
         self._threads = threads
         self._dependencies = dependencies
         self._standing = standing
@@ -87,9 +88,9 @@ class ServerDigests:
                 finding.place, finding.deeper = max(
                     places, key=places.__getitem__, default=("", "")
                 )
-        if self._places and (readers := self._readers()) is not None:
+        if self._places and not admin_among((), self._admins):
             digest.hides_stacks = True
-            digest.admins.extend(map(wire_text, " ".join(readers).split()[:_ADMINS_MAX]))
+            digest.admins.extend(map(wire_text, " ".join(self._admins).split()[:_ADMINS_MAX]))
         self._add_change(digest, now_s)
         return encode(digest, DIGEST_BYTES_MAX)
 

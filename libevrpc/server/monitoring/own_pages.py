@@ -38,7 +38,6 @@ class OwnPages:
 
     Attributes:
         child: set in a child process before it serves.
-        shows_error_texts: see `Monitor`.
     """
 
     def __init__(
@@ -53,8 +52,6 @@ class OwnPages:
         self._offers = offers
         self._needs_token = bool(settings.token_file)
         self.child: ChildPlace | None = None
-        # The text of an error may hold what `allow` or `error_origins` keeps from callers.
-        self.shows_error_texts = settings.error_origins and not settings.allow
         self.pages = pages = Pages()
         if settings.monitor_pages:
             pages._monitors_ = {f"/{name}": MonitorPage(self._page) for name in ("", *pages._menu_)}
@@ -76,7 +73,7 @@ class OwnPages:
         address, pool, counts, standing = self._read()
         child = self.child
         name = address if child is None else f"{child.address} (process {child.number})"
-        return address, Monitor(name, pool, counts, standing, self._watch, self.shows_error_texts)
+        return address, Monitor(name, pool, counts, standing, self._watch)
 
     def _page(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.monitor import Whole

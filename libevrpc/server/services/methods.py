@@ -48,6 +48,7 @@ class MethodEntry:
         doc: the docstring of a protobuf method's handler, which `/docs` shows.
         handler: takes the arguments, and the controller if `takes_controller`.
         around: runs the handler within interceptors, streams or a task; see `chain.compose`.
+        holds_deferred: a deferred reply is sent only when the interceptors have ended.
         declared: returns the error for an exception that its service declares; see `sent_for`.
         declared_kinds: the classes of those exceptions.
         is_async, streams: the kind of its handler.
@@ -98,6 +99,7 @@ class MethodEntry:
         "gate",
         "handler",
         "has_owners",
+        "holds_deferred",
         "inline",
         "internal",
         "is_async",
@@ -144,6 +146,7 @@ class MethodEntry:
         if streams[1]:
             self.encode = lambda each, kind: b"" if each is END_OF_STREAM else encode(each, kind)
         self.around: Callable[[Any, Any], Any] | None = None
+        self.holds_deferred = False
         self.declared: Callable[[BaseException], BaseException] | None = None
         self.declared_kinds: tuple[type, ...] = ()
         self.batcher = batcher
