@@ -5,6 +5,7 @@ A healthy cluster costs little here, because most indexes are made only for a fi
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from functools import cached_property
 from math import inf
@@ -124,6 +125,7 @@ class Witnesses:
             if finding.target and finding.cause and finding.quiet_s < RECENT_S
             if finding.kind in (Kind.DEPENDENCY, Kind.REFUSED, Kind.SLOW)
         ]
+        seen = _traced(seen, minor)
         late = {(each.service, each.address) for each in seen if each.is_late and not each.caller}
         return seen + [e for e in self._slower() if (e.service, e.address) not in late], minor
 
@@ -220,6 +222,30 @@ def _grouped[Value](pairs: Iterable[tuple[str, Value]]) -> defaultdict[str, set[
     for key, value in pairs:
         groups[key].add(value)
     return groups
+
+
+def _traced(seen: Sequence[Seen], minor: Sequence[Seen]) -> list[Seen]:
+    """Return the findings with the origin of their errors, which servers keep from their callers.
+
+    Each server reports the call in which its handlers fail. The origin is where that chain ends.
+    """
+    onward: dict[tuple[str, str], str] = {}
+    for each in sorted((*seen, *minor), key=lambda each: each.finding.count):
+        if not each.caller and each.finding.status:  # The commonest cause of a status decides.
+            is_nested = each.finding.kind == Kind.NESTED
+            onward[each.service, each.finding.status] = each.finding.deeper * is_nested
+
+    def traced(each: Seen) -> Seen:
+        passed = set()
+        while deeper := onward.get((each.origin, each.finding.status)):
+            if deeper in passed:  # Services may call each other.
+                break
+            passed.add(deeper)
+            each = each._replace(finding=copy(each.finding))
+            each.finding.deeper = deeper
+        return each
+
+    return [traced(each) if each.caller or each.finding.deeper else each for each in seen]
 
 
 def _views_in(server: Digested, finding: Finding) -> list[Seen]:

@@ -9,12 +9,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from libevrpc.call.interception import Call
+from libevrpc.call.nested import Hop
 from libevrpc.client.controller import check_controller, check_metadata
 from libevrpc.client.drivers import run_blocking, start_future
 from libevrpc.client.future import CallFuture, Completion, cancel_error
 from libevrpc.client.options import CallOptions
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import UsageError
+from libevrpc.errors import RpcError, UsageError
 
 Action = Callable[[CallOptions, Any], Any]
 Start = Callable[[CallOptions, Any], Completion[Any]]
@@ -27,6 +28,16 @@ def new_call(options: CallOptions, request: Any, repeatable: bool = False) -> Ca
     options.deadline_s = deadline_s
     metadata = options.metadata or {}
     return Call("client", options.spec, request, metadata, deadline_s, options, repeatable)
+
+
+def encoded(options: CallOptions, request: Any) -> bytes:
+    """Encode a request. Its error is one of a nested call, which no handler's caller may read."""
+    try:
+        payload: bytes = options.spec.encode(request)
+    except RpcError as error:
+        error._hop_ = Hop(options.spec.service, options.spec.method, "", monotonic_s())
+        raise
+    return payload
 
 
 def _prepare(options: CallOptions, call: Call) -> Any:
@@ -43,13 +54,13 @@ def _prepare(options: CallOptions, call: Call) -> Any:
         options.set_timeout(call.deadline_s - monotonic_s())
     if call.streams_requests:
         return b""
-    return options.spec.encode(call.request)
+    return encoded(options, call.request)
 
 
 def run(options: CallOptions, request: Any, action: Action = run_blocking) -> Any:
     """Make a call in this thread, and return its response."""
     if not options.settings.intercepted:
-        return action(options, options.spec.encode(request))
+        return action(options, encoded(options, request))
     call = new_call(options, request, action is run_blocking)
     chain = options.settings.chain
     while True:
@@ -88,7 +99,7 @@ def start(options: CallOptions, request: Any) -> CallFuture[Any]:
     if options.settings.intercepted:
         start_intercepted(options, new_call(options, request, True), start_future, future)
     else:
-        start_future(options, options.spec.encode(request), None, None, future)
+        start_future(options, encoded(options, request), None, None, future)
     return future
 
 

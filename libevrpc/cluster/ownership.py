@@ -351,9 +351,9 @@ class Owner:
         return next(holders) if self._held >> slot & 1 else ""
 
     def why_unserved(self, slot: int) -> str:
-        """Return why a call has to wait for a slot."""
-        if holder := self._holder_of(slot):
-            return f"{holder} has not handed it over yet"
+        """Return why a call has to wait for a slot. Its caller gets this, so it has no address."""
+        if self._holder_of(slot):
+            return "its former owner has not handed it over yet"
         if not self._wanted:
             return "this server is stopping or not ready, and knows no other owner"
         if self.grant is None:

@@ -60,7 +60,7 @@ if [ $# != 0 ]; then windows "$python" "$@"; exit; fi
 keyed_errors='test_keys and (rules_of_outcomes or cannot_be_sent or same_parts)'
 windows "$python" -m pytest -q unit_test/contract unit_test/systems/portable \
   --ignore unit_test/contract/test_run.py \
-  -k "not ((test_outcomes or test_error_origins or $keyed_errors) and mprpc or close_resets)"
+  -k "not ((test_outcomes or test_secrets or $keyed_errors) and mprpc or close_resets)"
 windows "$python" tools/demo.py --plain
 cd "$root"
 LIBEVRPC_TEST_WINE=$python .venv/bin/python -m pytest -q unit_test/systems/test_wine.py

@@ -56,7 +56,7 @@ def foos() -> Iterator[dict[str, Foo]]:
     servers = []
     found: dict[str, Foo] = {}
     for _ in range(3):
-        server = RpcServer("127.0.0.1:0", threads=1, workers=2)
+        server = RpcServer("127.0.0.1:0", debug_errors=True, threads=1, workers=2)
         foo = Foo()
         server.add_object(foo, name="Foo")
         server.add_service(EchoHandler(), ECHO)

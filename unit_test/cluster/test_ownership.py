@@ -184,7 +184,7 @@ def test_a_new_owner_waits_for_the_holder_and_keeps_its_other_fences(owner):
     assert owner.fences[:3] == [10, 10, 0]
     assert owner.other_owner(2) is None
     assert [*map(owner.other_holder, range(4))] == ["", "", "b", ""]
-    assert "b has not handed it over" in owner.why_unserved(2)
+    assert "former owner has not handed it over" in owner.why_unserved(2)
     owner.take(part("aaab", a=replace(A, fence=20), b=replace(B, hold=20)))
     assert owner.fences[:3] == [10, 10, 20]
 

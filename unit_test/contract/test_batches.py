@@ -142,7 +142,7 @@ def test_an_item_that_fails_an_idempotent_handler_fails_no_other_call(site, meth
 
 
 def test_any_other_handler_runs_no_item_twice(site):
-    assert in_one_batch(site, "prpc", "once", ["a", "poison"]) == ["OUT_OF_RANGE"] * 2
+    assert in_one_batch(site, "prpc", "once", ["a", "poison"]) == ["UNKNOWN"] * 2
     assert [texts for texts, _ in batches] == [["hold"], ["a", "poison"]]
 
 
@@ -174,7 +174,7 @@ def error_or_result(site, protocol, method, text):
 def test_a_failed_batch_shows_no_caller_the_item_of_another(site, protocol, method):
     first = site.client("prpc").future("Pairs.run", "private")
     seen = error_or_result(site, protocol, method, "a")
-    assert ("UNKNOWN" in seen, "ValueError" in seen, "private" in seen) == (True, True, False)
+    assert ("UNKNOWN" in seen, "ValueError" in seen, "private" in seen) == (True, False, False)
     assert first.exception(WAIT_S).code is StatusCode.UNKNOWN
 
 

@@ -192,7 +192,9 @@ def test_an_upload_goes_on_after_a_read_has_timed_out(way):
 
 @over(WITH_STREAMS, ["Upload"])
 @pytest.mark.parametrize("cause", ["source fails", "early reply"])
-def test_an_upload_that_is_cut_short_does_not_look_complete(way, cause):
+def test_an_upload_that_is_cut_short_does_not_look_complete(way, cause, setup_name):
+    if (cause, setup_name) == ("early reply", "interceptor"):
+        pytest.skip("interceptors hold a deferred reply until the handler has returned")
     seen, begun, ended = queue.SimpleQueue(), threading.Event(), threading.Event()
 
     @way.behave

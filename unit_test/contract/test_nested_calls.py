@@ -84,6 +84,7 @@ def test_a_deferred_call_passes_its_deadline_on_until_its_reply(way, nested):
     way.call()  # the first handler returns meanwhile
     context.run(nested.start)
     deferred.reply(response("late"))
+    call.result()
     context.run(nested.start)
     assert (nested.inherited(), nested.inherited(), call.result().response) == (True, False, "late")
 
@@ -96,17 +97,19 @@ def test_a_one_way_call_passes_no_deadline_on(way, nested):
 
 
 @over(WITH_STATUS, ["Inline", "Worker", "Async"])
-def test_no_deadline_is_inherited_after_an_early_answer(way, nested):
+def test_no_deadline_is_inherited_after_an_early_answer(way, nested, setup_name):
+    is_held = setup_name == "interceptor"  # Then the caller still waits.
+
     @way.behave
     def _(text, controller):
         controller.defer().fail(RpcError(StatusCode.ABORTED, "early"))
         nested.start()
 
     way.fails(StatusCode.ABORTED, "early")
-    assert not nested.inherited()
+    assert nested.inherited() == is_held
     way.behave(lambda text, controller: controller.defer().reply(response(text)) and nested.start())
     assert way.call() == "hi"
-    assert not nested.inherited()
+    assert nested.inherited() == is_held
 
 
 @over(WITH_STREAMS, WITH_CONTROLLER[1:])

@@ -16,8 +16,11 @@ from unit_test.contract.ways import (
     WITH_STREAMS,
     WORKERS,
     Handlers,
+    Site,
+    Way,
     echo,
     over,
+    response,
     user,
 )
 from unit_test.support.rpc import WAIT_S, UnprintableError, request, wait_until
@@ -310,3 +313,27 @@ def test_a_long_message_arrives_whole_in_both_directions(way):
     text = "".join(f"{number:8}" * 2**9 for number in range(300))  # several fragments and frames
     assert way.call() == "hi"
     assert way.call(text) == text
+
+
+@pytest.fixture(scope="module")
+def committing_site(certificates):
+    def transaction(call):
+        yield
+        if site.is_broken:
+            raise RpcError(StatusCode.ABORTED, "the commit has failed")
+
+    with Site("plain", certificates, interceptors=[transaction]) as site:
+        yield site
+
+
+@pytest.mark.parametrize("handler", ["Inline", "Worker", "Async", "Deferred"])
+@pytest.mark.parametrize("protocol", WITH_STATUS)
+def test_a_deferred_reply_waits_for_the_interceptors(committing_site, protocol, handler):
+    way = Way(committing_site, protocol, handler)
+    way.site.behaviour = lambda text, controller: text
+    if handler != "Deferred":  # That one replies on another thread.
+        way.site.behaviour = lambda text, controller: controller.defer().reply(response(text))
+    way.site.is_broken = False
+    assert way.call() == "hi"
+    way.site.is_broken = True
+    way.fails(StatusCode.ABORTED, "commit")

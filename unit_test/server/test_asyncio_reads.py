@@ -65,7 +65,7 @@ class Site(contextlib.ExitStack):
         super().__init__()
         self.service = Service()
         settings = {"threads": 1, "asyncio_reads": True, "drain_s": 0} | settings
-        self.server = RpcServer("127.0.0.1:0", **settings)
+        self.server = RpcServer("127.0.0.1:0", debug_errors=True, **settings)
         self.server.add_object(self.service)
         self.enter_context(self.server)
         self.client = self.enter_context(RpcClient(self.server.address, wire=wire))
@@ -425,7 +425,7 @@ def own(request, monkeypatch):
 
     monkeypatch.setattr(asyncio_handover, "_ENDING_SIGNALS", [signal.SIGUSR2])  # not pytest's
     loop = request.param()
-    server = RpcServer("127.0.0.1:0", threads=1, asyncio_reads=True, drain_s=0)
+    server = RpcServer("127.0.0.1:0", debug_errors=True, threads=1, asyncio_reads=True, drain_s=0)
     server.add_object(Service())
     loop.run_until_complete(server.__aenter__())
     server.loop, server.call = loop, run

@@ -1,12 +1,9 @@
-"""An unexpected exception of a batch shows no caller the data of another."""
+"""An exception that a batch raises shows no caller the data of another."""
 
 import asyncio
-import json
-import subprocess
 import threading
 import traceback
 
-import pydantic
 import pytest
 
 import libevrpc
@@ -56,25 +53,16 @@ def as_numbers(texts):
     return [str(float(each)) for each in texts]
 
 
-def test_status_and_type_stay_and_the_text_goes_to_the_log(kind, caplog):
+def test_the_status_stays_and_the_exception_goes_to_the_log(kind, caplog):
     with testing.serve(model(kind, as_numbers)) as served:
         errors = errors_of(served)
         [alone] = errors_of(served, texts=["alone"])
     for error in errors:
         assert (error.code, error.errno, error.details) == (alone.code, alone.errno, alone.details)
-        assert error.text.startswith("ValueError: ")
         assert "log" in error.text
         assert SECRET not in error.text
     assert "'alone'" in alone.text
     assert [SECRET in each.exc_text for each in caplog.records] == [True, True, False]
-
-
-class FinalError(LookupError):
-    def __init_subclass__(cls):
-        raise TypeError("it is final")
-
-    def __str__(self):
-        return self.text
 
 
 def chained():
@@ -84,38 +72,26 @@ def chained():
     return error
 
 
-def caught(function, *arguments):
-    with pytest.raises(Exception) as found:  # noqa: PT011 - each caller has another class
-        function(*arguments)
-    return found.value
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("make", "base"),
+    "make",
     [
-        (lambda: KeyError(SECRET), None),
-        (lambda: FileNotFoundError(2, "no such file", SECRET), None),
-        (lambda: SystemExit(SECRET), None),
-        (chained, None),
-        (lambda: caught(json.loads, SECRET), None),
-        (lambda: caught((SECRET + "é").encode, "ascii"), None),
-        (lambda: subprocess.CalledProcessError(1, SECRET), None),
-        (lambda: ExceptionGroup(SECRET, [ValueError(SECRET)]), None),
-        (lambda: FinalError(SECRET), LookupError),
-        (lambda: caught(pydantic.TypeAdapter(int).validate_python, SECRET), ValueError),
+        chained,
+        lambda: SystemExit(SECRET),
+        lambda: ExceptionGroup(SECRET, [DeclaredError(SECRET)]),
+        lambda: RpcError(StatusCode.NOT_FOUND, SECRET, details={"item": SECRET}),
+        lambda: DeclaredError(SECRET),
     ],
 )
-def test_an_interceptor_sees_the_class_and_none_of_the_data(kind, caplog, make, base):
+def test_an_interceptor_sees_nothing_of_it(kind, caplog, make):
     original = make()
     seen = []
 
     def convert(call):
         try:
             yield
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - it is converted
+        except RpcError as error:
             seen.append(error)
-            text = f"{error} {error.args} {vars(error)} {traceback.format_exc()}"
+            text = f"{error} {error.args} {error.details} {traceback.format_exc()}"
             raise RpcError(StatusCode.ABORTED, text) from None
 
     with testing.serve(model(kind, raising(original)), interceptors=[convert]) as served:
@@ -124,8 +100,7 @@ def test_an_interceptor_sees_the_class_and_none_of_the_data(kind, caplog, make, 
             assert SECRET not in error.text
     assert len(seen) == 2
     for error in seen:
-        assert isinstance(error, base or type(original))
-        assert type(error).__name__ == type(original).__name__
+        assert (type(error), error.code) == (RpcError, StatusCode.UNKNOWN)
         assert (error.__cause__, error.__context__) == (None, None)
     assert [each.exc_info[1] for each in caplog.records] == [original] * 2
 
@@ -143,8 +118,7 @@ def test_the_text_is_also_withheld_if_the_list_fails_when_it_is_read(kind):
 @pytest.mark.parametrize(
     ("run", "options", "words"),
     [
-        (raising(RpcError(StatusCode.ABORTED, "for all")), {}, ["for all"] * 2),
-        (raising(DeclaredError("for all")), {}, ["for all"] * 2),
+        (lambda texts: [DeclaredError("for all")] * 2, {}, ["for all"] * 2),
         (lambda texts: list(map(ValueError, texts)), {}, [SECRET, "1.5"]),
         (lambda texts: [texts[0]], {}, ["1 result for 2 items"] * 2),
         (lambda texts: [int(each) for each in texts], {"idempotent": True}, [SECRET, "1.5"]),
@@ -170,7 +144,7 @@ class Front:
     def quotes(self, text: str) -> str:
         try:
             return self.passes_on(text)
-        except (ValueError, DeclaredError) as error:
+        except (ValueError, RpcError) as error:
             raise RpcError(StatusCode.ABORTED, f"{type(error)} {error}") from error
 
 
@@ -181,9 +155,7 @@ def test_a_handler_cannot_pass_on_the_text_of_another_caller(kind, caplog, metho
     with testing.serve(service, Front(service)) as served:
         errors = errors_of(served, f"Front.{method}")
         [alone] = errors_of(served, f"Front.{method}", ["alone"])
-    assert [("ValueError" in each.text, SECRET in each.text) for each in errors] == [
-        (True, False)
-    ] * 2
+    assert [SECRET in each.text for each in errors] == [False, False]
     assert {each.code for each in errors} == {alone.code}
     assert "'alone'" in alone.text
     assert SECRET in caplog.text
@@ -205,51 +177,11 @@ def test_a_traceback_shows_nothing_of_the_handler_whose_thread_runs_the_batch(wo
     def convert(call):
         try:
             yield
-        except ValueError:
+        except ValueError, RpcError:
             raise RpcError(StatusCode.ABORTED, traceback.format_exc()) from None
 
     with testing.serve(service, Fallback(), interceptors=[convert], workers=1) as served:
         served.client.future("Fallback.call", SECRET)
         world.settle()
         [error] = errors_of(served, texts=["text"])
-    assert ("ValueError" in error.text, SECRET in error.text) == (True, False)
-
-
-def test_the_rpc_errors_and_declared_exceptions_of_a_group_stay_whole(kind):
-    members = [RpcError(StatusCode.ABORTED, "for all"), DeclaredError("why"), ValueError(SECRET)]
-    service = model(kind, raising(ExceptionGroup("as from a task group", members)))
-
-    class Splitting(Front):
-        def call(self, text):
-            error, declared, other = caught(self.passes_on, text).exceptions
-            return [error.code.name, declared.reason, SECRET in str(other)]
-
-    with testing.serve(service, Splitting(service)) as served:
-        futures = [served.client.future("Splitting.call", each) for each in "ab"]
-        assert [each.result() for each in futures] == [["ABORTED", "why", False]] * 2
-
-
-def test_a_handler_gets_what_the_service_of_the_batched_method_declares(kind):
-    service = model(kind, raising(DeclaredError("for all")))
-    with testing.serve(service, Front(service)) as served:
-        assert all("for all" in each.text for each in errors_of(served, "Front.quotes"))
-
-
-@libevrpc.service(errors=[DeclaredError])
-class Private:
-    def handler(self, text: str) -> str:
-        return self._run(text)
-
-    @batched(wait_s=0.5)  # Meanwhile, the handler's own call waits for this call.
-    def batch(self, text: list[str]) -> list[str]:
-        return [self._run(each) for each in text]
-
-    @batched(size_max=2, wait_s=1)
-    def _run(self, texts):
-        raise DeclaredError(f"{len(texts)} items")
-
-
-def test_a_private_method_may_raise_what_the_service_of_its_callers_declares():
-    with testing.serve(Private()) as served:
-        futures = [served.client.future(f"Private.{each}", "") for each in ("batch", "handler")]
-        assert [each.exception().text for each in futures] == ["DeclaredError: 2 items"] * 2
+    assert ("Traceback" in error.text, SECRET in error.text) == (True, False)

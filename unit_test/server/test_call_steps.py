@@ -268,7 +268,9 @@ def test_only_an_error_of_the_encoder_is_logged(lone, caplog):
     assert caplog.messages == []
     lone.entry.encode = raising(error)
     lone.run()
-    assert caplog.messages == ["reply cannot be sent method=Shop.buy: failed"]
+    [record] = caplog.records
+    assert record.getMessage().startswith("reply cannot be sent method=Shop.buy id=")
+    assert record.exc_info[1] is error
 
 
 def test_a_call_is_unanswered_until_the_connection_has_its_reply(lone):

@@ -5,6 +5,7 @@ import contextlib
 import pytest
 
 from libevrpc import RpcError, StatusCode
+from libevrpc.interceptors import log_call
 from libevrpc.protocols.events import RESPONSE_STREAM
 from libevrpc.server.calls.call import call_of
 from libevrpc.server.calls.chain import start_non_blocking
@@ -41,14 +42,43 @@ def test_an_interceptor_sees_how_a_deferred_call_ends(world, caplog, end, outcom
     assert bool(caplog.records) == (outcome is StatusCode.INTERNAL)
 
 
-def test_an_interceptor_that_fails_after_a_deferred_reply_is_only_logged(world, caplog):
-    def broken(call):
-        yield
+def test_only_the_first_deferred_answer_is_held(world):
+    lone = LoneTable(world, interceptors=[lambda call: (yield)])
+
+    def handler(controller):
+        assert controller.defer().reply(b"first")
+        assert not controller.defer().fail(RpcError(StatusCode.ABORTED, "second"))
+        assert lone.answers == []
+
+    lone.run(handler)
+    assert lone.answers == [b"first"]
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+def test_an_interceptor_may_defer_the_reply_itself(world, is_early):
+    kept = []
+
+    def answer_later(call):
+        kept.append(call.controller.defer())
+        call.response = b"ignored"
+        if is_early:
+            kept[0].reply(b"deferred")
+
+    lone = LoneTable(world, interceptors=[answer_later])
+    lone.run()
+    assert kept[0].reply(b"deferred") != is_early
+    assert lone.answers == [b"deferred"]
+
+
+def test_the_interceptors_of_the_library_hold_no_deferred_reply(world):
+    def handler(controller):
+        controller.defer().reply(b"early")
+        assert lone.answers == [b"early"]
         raise ValueError
 
-    lone = LoneTable(world, interceptors=[broken])
-    assert lone.defer()[1].reply(b"late")
-    assert (lone.answers, caplog.messages) == ([b"late"], ["handler failed method=Shop.buy"])
+    lone = LoneTable(world, interceptors=[log_call])
+    lone.run(handler)
+    assert lone.answers == [b"early"]
 
 
 @pytest.mark.parametrize(

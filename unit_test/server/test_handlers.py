@@ -166,7 +166,7 @@ class Inside:
 
 
 def test_controller_shows_the_call_and_shapes_the_reply() -> None:
-    server = RpcServer("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0", debug_errors=True)
     server.add_object(Inside())
     with server, RpcClient(server.address) as client:
         controller = ClientController()

@@ -91,7 +91,7 @@ def test_a_call_that_expires_in_the_queue(rpc_serve):
 
 
 def test_text_stays_text_and_is_filtered(rpc_serve):
-    served = rpc_serve(Work())
+    served = rpc_serve(Work(), admins="*")
     served.client.future("Work.run", -1).exception()
     wait_until(lambda: "</script>\\x1b[2J" in get(served.address, "/rpcz")[1])
     page = get(served.address, '/rpcz?filter="><i>', Accept="text/html")[1]

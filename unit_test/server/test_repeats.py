@@ -66,8 +66,8 @@ def test_a_handler_gets_every_failure_and_the_counts_are_exact(world, caplog):
     with serving() as (_, client):
         fail(client, 200)
         assert marks(caplog) == [False] * 5 + [True] * 195
-        assert {(each.levelname, each.getMessage()) for each in caplog.records} == {
-            ("ERROR", "handler failed method=Shop.buy")
+        assert {(each.levelname, each.getMessage()[:-12]) for each in caplog.records} == {
+            ("ERROR", "handler failed method=Shop.buy id=")
         }
         assert all(each.exc_info[2] for each in caplog.records)
         assert caplog.records[4].exc_text.startswith("Traceback")
@@ -153,7 +153,7 @@ def test_a_failing_log_prevents_neither_answers_nor_the_stop(monkeypatch, allow)
     monkeypatch.setattr(logging.Logger, "isEnabledFor", lambda _, level: level >= logging.WARNING)
     with serving(allow=allow) as (_, client):
         for _ in range(7):
-            with pytest.raises(RpcError, match=r"ValueError|may not call"):
+            with pytest.raises(RpcError, match=r"has failed|may not call"):
                 client.call("Shop.buy")
 
 

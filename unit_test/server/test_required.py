@@ -70,7 +70,7 @@ class Parts:
 @pytest.fixture(params=[False, True], ids=["workers", "inline"])
 def served(request: pytest.FixtureRequest) -> Iterator[tuple[str, Parts]]:
     handler = Parts()
-    server = RpcServer("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0", debug_errors=True)
     server.add_service(handler, PARTS, inline=request.param)
     with server:
         yield server.address, handler

@@ -64,7 +64,7 @@ def test_only_an_admin_sees_stacks_texts_and_origins(rpc_serve, tokens, tmp_path
             inner.client.call("Vault.find")
 
     inner = rpc_serve(Vault())
-    served = rpc_serve(Front(), token_file=tmp_path / "tokens", admins="ops", error_origins=False)
+    served = rpc_serve(Front(), token_file=tmp_path / "tokens", admins="ops")
     served.client.future("Front.wait")
     with pytest.raises(RpcError):
         served.client.call("Front.relay")

@@ -82,9 +82,10 @@ def shop(rpc_serve, monkeypatch):
     service.free.set()
 
 
-def page(served, path, accept="application/json"):
+def page(served, path, accept="application/json", is_admin=True):
     pages = served.server.pages
-    request = HttpRequest(SimpleNamespace(path=path, query="", headers={"accept": accept}), b"")
+    head = SimpleNamespace(path=path, query="", headers={"accept": accept})
+    request = HttpRequest(head, b"", is_admin=is_admin)
     reply = (pages._probes_.get(path) or pages._monitors_[path].make)(request)
     if path in pages._probes_:
         return reply.status
@@ -163,18 +164,16 @@ def test_streams_and_work_after_a_reply_are_listed_and_not_stuck(world, shop, ca
         each.cancel()
 
 
-def test_pages_show_no_source_and_no_values_and_with_access_rules_no_stack(world, shop):
+def test_pages_show_no_source_and_no_values_and_only_admins_a_stack(world, shop):
     served = shop()
     served.client.future("Shop.lock")
-    closed = shop(allow="Shop.pay=admin", security="none")
-    closed.client.future("Shop.lock")
     world.advance(20)
     for accept in ("text/html", "text/plain"):
         text = page(served, "/rpcz", accept)
         assert place("Shop._read_table") in text
         assert "a value" not in text
         assert "free.wait" not in text
-        text = page(closed, "/rpcz", accept)
+        text = page(served, "/rpcz", accept, is_admin=False)
         assert ("STUCK" in text, "test_stuck" in text) == (True, False)
 
 

@@ -52,7 +52,7 @@ def test_a_worker_survives_a_job_that_raises(caplog):
 def test_a_call_is_answered_although_logging_fails(serve, monkeypatch, inline):
     echo = serve(workers=1, inline=inline, inline_warn_s=WAIT_S).echo()
     monkeypatch.setattr(logging.Logger, "handle", fail)
-    assert echo.future(request("raise")).exception().code is StatusCode.INTERNAL
+    assert echo.future(request("raise")).exception().code is StatusCode.UNKNOWN
     assert echo(request("hi")).response == "hi"
 
 
@@ -157,7 +157,7 @@ def test_a_page_has_a_context_of_its_own_and_may_exit(serving):
     serving.server.pages.add("/who", lambda _: (HttpReply.text(200, user.get()), user.set("a"))[0])
     serving.server.pages.add("/exit", sys.exit)
     with contextlib.closing(http.client.HTTPConnection(serving.address, timeout=WAIT_S)) as link:
-        for path, words in (("/who", b"nobody"), ("/who", b"nobody"), ("/exit", b"SystemExit")):
+        for path, words in (("/who", b"nobody"), ("/who", b"nobody"), ("/exit", b"page failed")):
             link.request("GET", path)
             assert words in link.getresponse().read()
 

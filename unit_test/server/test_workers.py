@@ -275,14 +275,11 @@ def test_a_lone_caller_keeps_a_worker_that_loses_the_processor(start, monkeypatc
 
 @pytest.mark.parametrize("blocks", [False, True])
 def test_a_worker_gets_the_call_after_a_deferred_reply_unless_it_blocks(start, monkeypatch, blocks):
-    """After the reply, the worker either runs an interceptor that blocks or loses the processor."""
+    """After the reply, the worker either runs a handler that blocks or loses the processor."""
 
     def answer(controller):
         controller.defer().reply(thread_name())
-
-    def interceptor(call):
-        yield
-        if blocks and not held.is_set():
+        if blocks:
             held.set()
             released.wait(3 * WAIT_S)
 
@@ -295,7 +292,7 @@ def test_a_worker_gets_the_call_after_a_deferred_reply_unless_it_blocks(start, m
     monkeypatch.setattr("libevrpc.server.executors.workers._PATIENCE_S", 3 * WAIT_S)
     monkeypatch.setattr(WorkerPool, "can_run_loop", lambda *_: False)
     monkeypatch.setattr(ServerCall, "run", run_then_pause)
-    service = start(interceptors=[interceptor])
+    service = start()
     service.server.add_object(SimpleNamespace(answer=answer), "Other")
     try:
         assert service.client.call("Other.answer") == "libevrpc-work-0"

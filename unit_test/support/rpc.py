@@ -187,7 +187,7 @@ class Serving:
 
     def __init__(self, inline: bool = False, listen: str = "127.0.0.1:0", **settings: Any) -> None:
         self.handler = EchoHandler()
-        self.server = RpcServer(listen, **settings)
+        self.server = RpcServer(listen, **{"debug_errors": True} | settings)
         self.server.add_service(self.handler, ECHO, inline=inline)
         self.server.add_object(Foo())
         self.server.start()

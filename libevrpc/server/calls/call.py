@@ -610,7 +610,8 @@ class ServerCall(CallCore):
             attachment = controller.response_attachment
             if attachment and not engine.features.attachments:
                 text = "the reply has an attachment, which only PRPC can carry"
-                raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
+                self.log_unsendable(error := RpcError.from_errno(Errno.BAD_RESPONSE, text))
+                return error
             if attachment or controller.response_fields or controller.compress_type:
                 extras = controller
         reply = engine.encode(callee or self.entry, request, result, extras)

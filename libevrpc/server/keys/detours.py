@@ -142,8 +142,10 @@ class Detours:
         if self.is_final or self.owner is None:
             return RpcError.from_errno(Errno.STOPPING, f"this server serves no more keys of {name}")
         if is_over:
-            why = detour.problem if has_failed else self.owner.why_unserved(detour.slot)
-            return RpcError(StatusCode.UNAVAILABLE, f"no server of {name} serves the key: {why}")
+            why = "its owner takes no calls" if has_failed else self.owner.why_unserved(detour.slot)
+            error = RpcError(StatusCode.UNAVAILABLE, f"no server of {name} serves the key: {why}")
+            error._reason_ = f"{error.text} {detour.problem}" * has_failed  # It has an address.
+            return error
         if len(self._waiting) >= WAITING_MAX:
             return RpcError.from_errno(Errno.LIMIT, f"too many calls of {name} wait for their keys")
         return None
@@ -153,7 +155,7 @@ class Detours:
         if target != detour.unreachable:
             detour.patient_until_s = now_s + UNREACHABLE_S
         detour.unreachable = target
-        detour.problem = f"its owner {target[0]} does not take calls ({problem})"
+        detour.problem = f"at {target[0]} ({problem})"
         detour.again_s = now_s + _LOOK_S
         self._route(detour)
 

@@ -520,7 +520,7 @@ def test_a_pipelined_request_runs_when_an_inline_handler_answers_the_one_before(
 def test_a_request_over_the_limit_is_counted_and_listed(
     serve: Serve, peer: Peer, wire: str
 ) -> None:
-    serving, text = serve(body_bytes_max=8192), "x" * 10_000
+    serving, text = serve(body_bytes_max=8192, admins="*"), "x" * 10_000
     if wire == "http":
         assert peer(serving).ask("/Foo/Sum", json.dumps([text])).status == 413
     else:

@@ -33,7 +33,7 @@ WRONG = "result of Foo.Wrong: 'not a number' is no int"
 @pytest.fixture
 def port() -> Iterator[tuple[RpcServer, Foo]]:
     foo = Foo()
-    server = RpcServer("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0", debug_errors=True)
     server.add_object(foo, name="Foo")
     server.start()
     yield server, foo
@@ -433,7 +433,7 @@ def test_an_annotation_that_cannot_be_read_is_named_at_once() -> None:
 
 
 def test_methods_without_useful_signatures_are_served() -> None:
-    server = RpcServer("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0", debug_errors=True)
     server.add_object(Odd(), name="Odd")
     server.start()
     with Caller(str(server.address)) as odd:
