@@ -93,9 +93,9 @@ async def run_async(
             return call._stored_response_
 
 
-def start(options: CallOptions, request: Any) -> CallFuture[Any]:
-    """Start a unary call, and return its future."""
-    future: CallFuture[Any] = CallFuture()
+def start(options: CallOptions, request: Any, future: CallFuture | None = None) -> CallFuture:
+    """Start a unary call, and return its future, which is `future` if that is given."""
+    future = future or CallFuture()
     if options.settings.intercepted:
         start_intercepted(options, new_call(options, request, True), start_future, future)
     else:
