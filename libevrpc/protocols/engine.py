@@ -24,6 +24,11 @@ EXPIRED = "deadline reached before the handler finished"
 NOT_SERVED_MARK = b"evrpc-no-service"
 """The payload of the `Reply` for a `NotServedError`. No handler can give an error a payload, and no
 caller sees it."""
+OPTIONS_FIELD, BROADCAST_FIELD = "evrpc-options", "evrpc-broadcast"
+CONDITION_FIELDS = frozenset({OPTIONS_FIELD, BROADCAST_FIELD})
+"""These stay in the metadata of a request until the server has checked them; see prpc/README.md."""
+PROCESS_FIELD = "x-evrpc-process"
+"""In the reply to a broadcast: the server's id, the number of the process, and all that run."""
 ANY_METHOD = "*"
 """The `method` of a `Callee` that takes the requests for all names that no other one has."""
 NO_DEADLINE_S = 1e9
@@ -345,6 +350,7 @@ class ServerEngine(Engine):
             or request.oneway
             or request.streams is not None
             or token_concerns_connection
+            or (request.user_fields and not CONDITION_FIELDS.isdisjoint(request.user_fields))
         )
 
     def decode(self, entry: Callee, request: Request) -> Any:

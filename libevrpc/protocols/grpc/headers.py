@@ -14,6 +14,7 @@ from libevrpc.errors import (
     StatusCode,
     errno_of,
 )
+from libevrpc.protocols.engine import CONDITION_FIELDS
 from libevrpc.protocols.http2.hpack import Field
 from libevrpc.protocols.metadata import joined, values_of
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
@@ -35,6 +36,7 @@ NOT_SERVED_FIELD = (f"{OWN_PREFIX}no-service", "1")
 """The trailer that stands for `NOT_SERVED_MARK`."""
 
 _KEY = re.compile(
+    rf"{'|'.join(sorted(CONDITION_FIELDS))}|"
     rf"(?!{OWN_PREFIX}|grpc-internal-|(te|host|user-agent|content-(type|length)"
     r"|grpc-(status|message|message-type|timeout|(accept-)?encoding|previous-rpc-attempts)"
     r"|(proxy-)?connection|keep-alive|upgrade|transfer-encoding)$)[0-9a-z_.-]+"

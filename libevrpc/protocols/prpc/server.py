@@ -10,6 +10,7 @@ from libevrpc.net.pieces import Frame
 from libevrpc.protocols.arrival import Arrival, ArrivalLimit
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import (
+    CONDITION_FIELDS,
     NOT_SERVED_MARK,
     STOPPING,
     Callee,
@@ -140,7 +141,7 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
                 if is_own and is_from_our_client(request):
                     self._fragments_id = request.correlation_id
             request.oneway = is_oneway(request)
-            for key in [key for key in fields if key.startswith(OWN_PREFIX)]:
+            for key in {key for key in fields if key.startswith(OWN_PREFIX)} - CONDITION_FIELDS:
                 del fields[key]
         if (offer := request.state) is None:
             self.decide_shortcuts(request)
