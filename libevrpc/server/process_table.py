@@ -87,6 +87,11 @@ class ProcessTable:
                 response.processes.add(number=index + 1, port_offset=port - asked_at)
         return response
 
+    def place(self) -> str:
+        """Return the value of `PROCESS_FIELD`."""
+        running = (number for number, each in enumerate(self._connections, 1) if each != _GONE)
+        return " ".join(map(str, (self.server_id, self.index + 1, *running)))
+
     def is_best_for_connection(self) -> bool:
         """Return True if no other process has fewer connections; see `_BUSY_CONNECTIONS`."""
         ranks = [

@@ -4,7 +4,7 @@ Every call is correct on the full path. Four flags let the common ones leave out
 Python and in C alike:
 
 - `CallTable.screen` is skipped if neither the method nor the connection `needs_admission_checks`,
-  and the request `allows_shortcuts`.
+  and the request `allows_shortcuts`, which it does not with `CONDITION_FIELDS`.
 - The engine's `decode`, `encode` and `respond` are skipped if the request `allows_shortcuts`. That
   flag is set a layer below, by `ServerEngine.decide_shortcuts`.
 - `CallTable.record` is skipped after a quick success, unless the call `needs_recording`.

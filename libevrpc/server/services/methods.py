@@ -58,6 +58,7 @@ class MethodEntry:
         check_forwarder: takes a forwarded request's head and the names in its peer's certificate,
             and returns why it is refused. None: the method takes no forwarded calls.
         decode_result: of a typed method: reads a result in a content type.
+        keyword_places: of its parameters; see `option_keywords`.
         callers: identities that may call it; None: all.
         limiter: of its calls at once.
         deadline_limiter: of an async method without a rule; it is the `limiter` while it watches.
@@ -70,7 +71,7 @@ class MethodEntry:
         calls, calls_lock: how often it was called, and what loops hold while they count in Python.
         errors, refusals: its requests without a result, and those of them that were no `calls`.
         dependencies: count the calls of its handler, with those of its service's other handlers.
-        warnings: about an inline handler that is slow, and one-way calls that expire.
+        warnings: about an inline handler that is slow, and one-way calls that do not run.
 
     Raises:
         UsageError: an inline handler would have to wait.
@@ -103,6 +104,7 @@ class MethodEntry:
         "inline",
         "internal",
         "is_async",
+        "keyword_places",
         "latency",
         "limiter",
         "method",
@@ -155,6 +157,7 @@ class MethodEntry:
         self.has_owners = False
         self.check_forwarder: Callable[[Any, tuple[str, ...]], RpcError | None] | None = None
         self.decode_result: Callable[[bytes, int], Any] | None = None
+        self.keyword_places: dict[str, float] = {}
         self.callers: frozenset[str] | None = None
         self.limiter: Limiter | None = None
         self.deadline_limiter: DeadlineLimiter | None = None
