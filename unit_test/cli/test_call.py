@@ -42,11 +42,16 @@ def test_a_plain_object_takes_an_array_or_named_arguments(run: Any, serving: Any
     assert run("call", serving.address, "Foo/Sum", "-d", '{"scale": 2}').json == 0
 
 
-@pytest.mark.parametrize("given", ["3", '"text"', "null true", '{"key": 1}'])
+@pytest.mark.parametrize("given", ["3", '"text"', "null true"])
 def test_other_arguments_of_a_plain_object_are_refused(run: Any, serving: Any, given: str) -> None:
     done = run("call", serving.address, "Foo.Sum", "-d", given)
     assert done.status == 2
     assert "-d" in done.err
+
+
+def test_an_argument_that_is_named_like_a_call_option_is_sent(run: Any, serving: Any) -> None:
+    done = run("call", serving.address, "Foo.Sum", "-d", '{"key": 1}')
+    assert done.err.endswith("unexpected keyword argument 'key'")
 
 
 def test_the_request_may_come_from_a_file_or_standard_input(
