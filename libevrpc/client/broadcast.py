@@ -11,16 +11,21 @@ from libevrpc.call.nested import Hop
 from libevrpc.call.service import declarations_of, mark_of
 from libevrpc.channel.channel import Channel
 from libevrpc.client.attempts import no_server_error, reporting_time_s
+from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import start_future
 from libevrpc.client.future import Completion
+from libevrpc.client.method import with_field
 from libevrpc.client.options import CallOptions
 from libevrpc.client.router import Router
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import RpcError, UsageError
+from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.net.addresses import Endpoint
+from libevrpc.protocols.engine import BROADCAST_FIELD, PROCESS_FIELD
 
 AT_ONCE_MAX = 256
 """Most servers that are called at the same time; the next is called when one of them is done."""
+_REGISTRY_WAIT_S = 1.0
+"""How long the registry may take before stored servers are called: their list may lack some."""
 
 Mode = Literal["first_error", "all"]
 _MODES = ("first_error", "all")
@@ -50,22 +55,10 @@ class _OneServerRouter:
         return True
 
 
-def refuse_key(keywords: dict[str, Any]) -> None:
-    """Raise UsageError for a `key`, which the caller of a broadcast must have meant for the method.
-
-    If it were ignored, `clear(key="a")` would run as `clear()` on every server.
-    """
-    if keywords.pop("key", None) is not None:
-        raise UsageError(
-            "key is the option of a call that chooses one server, and a broadcast calls all;"
-            " if the method has a parameter of this name, pass it by position"
-        )
-
-
 def _refuse_owned_keys(service: str, endpoints: Collection[Endpoint]) -> None:
     """Raise UsageError if every server would forward its call to the one owner of the key.
 
-    A plain list of servers has no grants, so there only an imported class shows the key.
+    A plain list of servers has no grants. Without an imported class, the servers then refuse it.
     """
     marks = filter(None, map(mark_of, declarations_of(service) if len(endpoints) > 1 else ()))
     tags = (tag for each in endpoints for tag in each.tags if tag.startswith(GRANT))
@@ -105,6 +98,7 @@ class Broadcast:
         self._waiting: deque[Endpoint] = deque()
         self._running: dict[str, Completion | None] = {}  # None: it is being started
         self._outcomes: dict[str, Any] = {}
+        self._places: dict[str, str] = {}  # the `PROCESS_FIELD` of each answer that has one
         self._error: RpcError | None = None
         self._ended = threading.Event()
         self._starting = False
@@ -123,25 +117,44 @@ class Broadcast:
         if not order:
             return {}
         _refuse_owned_keys(self._options.spec.service, self._waiting)
+        if (spec := self._options.spec).features.metadata:
+            self._options = copy(self._options)
+            self._options.spec = with_field(spec, BROADCAST_FIELD, str(len(order)))
         try:
             self._start_calls()
             self._ended.wait()
         except BaseException:  # Ctrl-C, or what another signal handler raises
             self._cancel_calls()
             raise
-        if self._error is not None and self._first_error_ends:
-            raise self._error
-        return {address: self._outcomes[address] for address in order}
+        missed = self._missed_processes()
+        if self._first_error_ends and (error := self._error or next(iter(missed.values()), None)):
+            raise error
+        return {address: self._outcomes[address] for address in order} | missed
+
+    def _missed_processes(self) -> dict[str, RpcError]:
+        """Return an error for each process that runs beside one that was called, but was not."""
+        running: dict[tuple[str, str], str] = {}
+        reached: set[tuple[str, str]] = set()
+        for address, place in self._places.items():
+            server, *numbers = place.split(" ")
+            reached.update((server, number) for number in numbers[:1])
+            running |= {(server, n): f"process {n} beside {address}" for n in numbers[1:]}
+        missed = [name for process, name in running.items() if process not in reached]
+        failed = [each for each, found in self._outcomes.items() if isinstance(found, RpcError)]
+        if len(missed) <= len(failed - self._places.keys()):  # They have their errors already.
+            return {}
+        text = "was not called: the client does not list its own address, or cannot reach it"
+        return {name: RpcError(StatusCode.UNAVAILABLE, f"{name} {text}") for name in missed}
 
     def _wait_for_endpoints(self) -> None:
-        """Block until there are endpoints, or the registry has answered that there are none."""
+        """Block until the registry has answered, or for a short time if servers are stored."""
         router = self._options.router
-        if router.has_endpoints.is_set() or router.registry_answered.is_set():
+        until_s = self._deadline_s - reporting_time_s(self._options)
+        if router.registry_answered.wait(min(_REGISTRY_WAIT_S, (until_s - monotonic_s()) / 2.0)):
             return
         answered = threading.Event()
         router.call_when(router.has_endpoints, answered.set)
         router.call_when(router.registry_answered, answered.set)
-        until_s = self._deadline_s - reporting_time_s(self._options)
         in_time = answered.wait(max(0.0, until_s - monotonic_s()))
         router.forget_callback(answered.set)
         if not in_time:
@@ -164,15 +177,16 @@ class Broadcast:
                     return
                 endpoint = self._waiting.popleft()
                 self._running[endpoint.address] = None
-            call = self._call(endpoint)
+            controller = ClientController()
+            call = self._call(endpoint, controller)
             self._running[endpoint.address] = call
             if self._cancelled:
                 call.cancel()
-            call.add_done_callback(self._on_done(endpoint.address))
+            call.add_done_callback(self._on_done(endpoint.address, controller))
 
-    def _call(self, endpoint: Endpoint) -> Completion:
+    def _call(self, endpoint: Endpoint, controller: ClientController) -> Completion:
         options = copy(self._options)
-        options.controller = None
+        options.controller = controller
         options.set_timeout(self._deadline_s - monotonic_s())
         options.router = cast("Router", _OneServerRouter(options.router, endpoint))
         options.hedged = False
@@ -180,7 +194,7 @@ class Broadcast:
         options.choose_path()  # C knows only the real router
         return start_future(options, self._payload)
 
-    def _on_done(self, address: str) -> Callable[[Completion], None]:
+    def _on_done(self, address: str, controller: ClientController) -> Callable[[Completion], None]:
         """Return the callback of the call to `address`."""
 
         def on_done(call: Completion) -> None:
@@ -188,6 +202,8 @@ class Broadcast:
             with self._lock:
                 self._running.pop(address, None)
                 self._outcomes[address] = call.result() if error is None else error
+                if place := controller.response_metadata.get(PROCESS_FIELD):
+                    self._places[address] = place
                 is_first_error = self._error is None and isinstance(error, RpcError)
                 if is_first_error:
                     self._error = cast("RpcError", error)

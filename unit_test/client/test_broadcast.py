@@ -346,9 +346,11 @@ def test_a_call_that_starts_during_the_first_error_is_cancelled(rig, begin):
 
 
 @pytest.mark.virtual
-def test_a_cached_server_that_is_gone_is_an_error(begin):
+def test_a_cached_server_that_is_gone_is_an_error(begin, world):
     rig = Rig(retries_max=0, cached=True)
     future = begin(rig.new_options(), "all")
+    assert not rig.calls, "the registry may still answer"
+    world.advance(1.0)
     for _ in SERVERS:
         rig.answer(UNSENT)
     assert [each.text for each in future.result().values()] == ["refused"] * 3

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from libevrpc import ClientController, RpcError, StatusCode, UsageError
+from libevrpc import ClientController, RpcError, StatusCode
 from unit_test.contract.ways import MESSAGES, WITH_STREAMS, over, response, user
 from unit_test.support.rpc import WAIT_S, request
 
@@ -114,9 +114,7 @@ def test_options_are_read_alike_and_never_reach_the_method(caller, site, setup_n
     if caller.kind == "object":
         options |= {"result": str, "content_type": 1}
         if caller.verb == "broadcast":
-            with pytest.raises(UsageError, match="key"):
-                caller(**options)
-            options["key"] = None
+            del options["key"]  # It would be an argument.
     with site.counting(calls=1):
         assert caller(**options) == (None if caller.style in ONE_WAY else "answer")
         assert site.arrived.wait(WAIT_S)

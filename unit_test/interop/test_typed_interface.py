@@ -50,7 +50,7 @@ ENTRY_POINTS = {
 
 PROGRAM = """
 from pathlib import Path
-from typing import Final
+from typing import Final, assert_type
 
 path = Path("a")
 CODEC: Final = "json"
@@ -89,6 +89,38 @@ def intercept(call: libevrpc.Call) -> None:
     call.controller.identiy  # wrong
     call.controller = libevrpc.ClientController()
     of_server.abort(libevrpc.StatusCode.NOT_FOUND)
+
+class Stock:
+    def count(self, key: str) -> int: return 1
+    async def names(self, limit: int) -> list[str]: return []
+
+stock = client.proxy(Stock)
+assert_type(client.future(stock.count, key="a").result(), int)
+assert_type(client.future(stock.names, 1).result(), list[str])
+assert_type(client.future("Stock.count", "a", result=int).result(), int)
+assert_type(client.broadcast(stock.count, "a"), dict[str, int])
+assert_type(client.broadcast(stock.names, 1), dict[str, list[str]])
+assert_type(client.broadcast_all(stock.count, "a"), dict[str, int | Exception])
+assert_type(client.broadcast_all(stock.names, 1), dict[str, list[str] | Exception])
+client.oneway(stock.names, limit=1)
+client.future(stock.count, 1)  # wrong
+client.future(stock.names, 1, timeout_s=1)  # wrong
+client.oneway(stock.count)  # wrong
+client.broadcast(stock.count, "a", mode="all")  # wrong
+client.broadcast_all(stock.names, "a")  # wrong
+
+async def await_stock(client: libevrpc.aio.RpcClient) -> None:
+    assert_type(await client.future(stock.count, key="a"), int)
+    assert_type(await client.future(stock.names, 1), list[str])
+    assert_type(await client.broadcast(stock.count, "a"), dict[str, int])
+    assert_type(await client.broadcast(stock.names, 1), dict[str, list[str]])
+    assert_type(await client.broadcast_all(stock.count, "a"), dict[str, int | Exception])
+    assert_type(await client.broadcast_all(stock.names, 1), dict[str, list[str] | Exception])
+    await client.oneway(stock.count, "a")
+    await client.future(stock.count, 1)  # wrong
+    await client.oneway(stock.names, "a")  # wrong
+    await client.broadcast(stock.count, item="a")  # wrong
+    await client.broadcast_all(stock.names)  # wrong
 
 def abort(controller: libevrpc.ServerController) -> None:
     controller.abort("NOT_FOUND")  # wrong
