@@ -50,6 +50,7 @@ class Plain:
     def items(self, key: str = "") -> Iterator[str]:
         yield self.run(key)
 
+    @libevrpc.inline
     def metadata(self, item: str) -> dict[str, str]:
         return libevrpc.current_controller().metadata
 
@@ -154,6 +155,7 @@ def test_only_the_first_call_is_checked_and_its_handler_does_not_notice(client, 
     monkeypatch.setattr(table, "unmet_condition", noting)
     controller = libevrpc.ClientController(metadata={"a": "b"})
     options = {"key": "k", "timeout_s": WAIT_S, "controller": controller}
+    client.call("Plain.metadata", "bolt")  # From here on, the server may take its shortcut.
     for _ in range(3):
         assert client.call("Plain.metadata", "bolt", **options) == {"a": "b"}
     assert list(filter(None, checked)) == ["1 key timeout_s"]

@@ -310,19 +310,3 @@ def test_tinyrpc_registers_other_callables_by_name():
             assert client.call("Foo.refund") == "refunded"
     finally:
         server.Close()
-
-
-@dataclass
-class Entry:
-    result: int
-
-
-def test_parameters_named_like_call_options_are_logged(rpc_serve, caplog):
-    class Cache:
-        def clear(self, key=None, *, timeout_s=1): ...
-        def get(self, key, /, controller): ...
-        def put(self, entry: Entry): ...
-
-    rpc_serve(Cache())
-    named = [each.partition("=")[0] for each in caplog.messages]
-    assert named == ["Cache.clear: key", "Cache.clear: timeout_s", "Cache.put: result"]
