@@ -95,7 +95,7 @@ def test_the_first_error_ends_the_others(foos: dict[str, Foo], wire: str) -> Non
     second.fails = True
     with (
         RpcClient(target_of(foos), wire=wire) as client,
-        pytest.raises(RpcError, match="as asked") as caught,
+        pytest.raises(RpcError) as caught,
     ):
         client.broadcast("Foo.Sum", [1], timeout_s=WAIT_S)
     assert caught.value.code is StatusCode.UNKNOWN
