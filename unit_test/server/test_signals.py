@@ -4,6 +4,8 @@ import contextlib
 import os
 import resource
 import signal
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -166,6 +168,51 @@ def test_a_second_signal_is_reported_and_handlers_are_restored() -> None:
     assert signal.getsignal(signal.SIGTERM) is before
     wakeup = signal.set_wakeup_fd(-1)
     assert wakeup == -1
+
+
+@pytest.fixture
+def hangup():
+    """Give SIGHUP its default, also under nohup."""
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    yield
+    signal.signal(signal.SIGHUP, before)
+
+
+def test_a_hangup_stops_gracefully_even_if_it_comes_twice(hangup) -> None:
+    aborts: list[int] = []
+    with StopSignals(lambda: aborts.append(1)) as signals:
+        assert callable(signal.getsignal(signal.SIGHUP))  # or the signal would end the tests
+        signal.raise_signal(signal.SIGHUP)
+        signal.raise_signal(signal.SIGHUP)
+        assert signals.received
+    assert not aborts
+    assert signal.getsignal(signal.SIGHUP) == signal.SIG_DFL
+
+
+@pytest.mark.parametrize("handler", [signal.SIG_IGN, print])
+def test_a_hangup_that_is_ignored_or_handled_stays_so(hangup, handler) -> None:
+    signal.signal(signal.SIGHUP, handler)
+    with StopSignals(nothing):
+        assert signal.getsignal(signal.SIGHUP) == handler
+
+
+GROUP = """
+import os, signal
+from libevrpc import RpcServer
+signal.signal(signal.SIGHUP, signal.SIG_DFL)
+def hang_up():
+    if not (child := os.fork()):
+        os._exit(signal.getsignal(signal.SIGHUP) != signal.SIG_DFL)
+    assert not os.waitpid(child, 0)[1]
+    os.killpg(0, signal.SIGHUP)
+RpcServer("127.0.0.1:0", processes=2, on_stop=lambda: os.write(1, b"saved ")).run(started=hang_up)
+"""
+
+
+@pytest.mark.live
+def test_a_hangup_of_all_processes_runs_the_stop_hooks_of_each() -> None:
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", GROUP]
+    assert subprocess.check_output(command, start_new_session=True, timeout=45) == b"saved saved "
 
 
 @pytest.mark.live

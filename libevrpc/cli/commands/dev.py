@@ -3,7 +3,6 @@
 import argparse
 import contextlib
 import os
-import signal
 import sys
 import tempfile
 from collections import Counter
@@ -69,7 +68,6 @@ def run(given: argparse.Namespace) -> ExitStatus:
     services: list[Service] = []
     with contextlib.ExitStack() as stack:
         signals = stack.enter_context(StopSignals(partial(_kill, services)))
-        _stop_with_terminal(stack)
         stack.callback(log.close)
         stack.callback(log.release)
         temporary = tempfile.TemporaryDirectory(prefix="libevrpc-dev-", ignore_cleanup_errors=True)
@@ -100,13 +98,6 @@ def run(given: argparse.Namespace) -> ExitStatus:
             announce=partial(_announce, center.address),
         ).run(signals)
     return ExitStatus.OK
-
-
-def _stop_with_terminal(stack: contextlib.ExitStack) -> None:
-    """Let SIGHUP, which a closed terminal sends, stop the command in order; except under nohup."""
-    if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
-        signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
-        stack.callback(signal.signal, signal.SIGHUP, signal.SIG_DFL)
 
 
 def _kill(services: Sequence[Service]) -> None:

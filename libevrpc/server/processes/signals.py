@@ -1,6 +1,7 @@
 """`StopSignals`: handles the signals that stop a program."""
 
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from types import FrameType, TracebackType
@@ -20,8 +21,23 @@ def has_stop_signal() -> bool:
     return any(each.received for each in list(_replaced))
 
 
+def _on_hangup(*_: object) -> None:
+    if not has_stop_signal():  # A terminal that closes may send it twice.
+        signal.raise_signal(signal.SIGTERM)
+
+
+def _in_child() -> None:
+    if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) is _on_hangup:
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+
+system.after_fork(_in_child)
+
+
 class StopSignals:
     """Handles SIGTERM, SIGINT and Windows' Ctrl-Break within a `with` block. Main thread only.
+
+    SIGHUP counts as a first SIGTERM, unless the program handles or ignores it.
 
     Args:
         on_second: called for each signal after the first one.
@@ -49,6 +65,8 @@ class StopSignals:
         _replaced[self] = {}
         for number in system.stop_signals:
             _replaced[self][number] = signal.signal(number, self._on_signal)
+        if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
+            _replaced[self][signal.SIGHUP] = signal.signal(signal.SIGHUP, _on_hangup)
         return self
 
     def __exit__(
