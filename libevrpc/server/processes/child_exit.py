@@ -6,7 +6,6 @@ that it has inherited, and so remove its parent's temporary files or close its p
 
 import atexit
 import contextlib
-import gc
 import io
 import logging
 import sys
@@ -32,8 +31,6 @@ _frozen_at_fork = 0
 def before_fork() -> None:
     """Write what is buffered, or each child would write it again. Note the files as inherited."""
     global _frozen_at_fork
-    if gc.isenabled():  # Otherwise each child would finalise the parent's garbage.
-        gc.collect()
     _inherited.update((id(each), each) for each in instances(_is_file))
     _frozen_at_fork = frozen_count()
     _flush(list(_inherited.values()))

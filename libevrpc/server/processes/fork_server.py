@@ -17,6 +17,7 @@ from typing import NoReturn
 from libevrpc.clock import monotonic_s
 from libevrpc.observe.failures import get_logger
 from libevrpc.server.processes import child_exit
+from libevrpc.server.processes.descriptors import separate_files
 from libevrpc.server.processes.forks import exit_now, fork_quietly
 from libevrpc.server.processes.launcher import Launcher
 
@@ -103,6 +104,8 @@ def _serve(
     # handlers start would inherit that.
     for each in (signal.SIGINT, signal.SIGTERM):
         signal.signal(each, lambda *_: None)
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
+        signal.signal(signal.SIGHUP, lambda *_: None)
     sock.settimeout(None)
     children: set[int] = set()
     with contextlib.suppress(ConnectionError):
@@ -142,6 +145,7 @@ def _fork(run: Callable[[], None], unused: socket.socket, end: Callable[[int], N
     try:
         unused.close()
         child_exit.disown_parent()
+        separate_files()
         run()
         status = 0
     except BaseException:

@@ -91,23 +91,23 @@ def _make_group(
         launcher = Spawner(plan, inheritance, common)
         os.close(table_fd)
     else:
-        launcher = _fork_server(child, plan, grace_s)
+        launcher = _fork_server(child, plan or Libraries(), grace_s)
     common.close()
     state = parts.membership.state_for_children()
     timeout_s = settings.process_timeout_s
     return ProcessGroup(settings.processes, child, launcher, state, timeout_s, grace_s)
 
 
-def _fork_server(child: ChildServer, libraries: Libraries | None, grace_s: float) -> ForkServer:
+def _fork_server(child: ChildServer, libraries: Libraries, grace_s: float) -> ForkServer:
     def run(number: int, link: socket.socket) -> None:
-        kept = libraries.reseed() if libraries is not None else []
+        kept = libraries.reseed()
         if kept and number == 1:  # `seed()` without a value cannot be told from a chosen seed.
             log.warning(_EQUAL_NUMBERS, " and ".join(kept))
         run_child(child, number, link)
 
     for pool in fork_safety.process_pools():
         fork_safety.reserve_for_one_process(pool)
-    threads = fork_safety.native_threads().difference(libraries.idle_threads if libraries else ())
+    threads = fork_safety.native_threads() - libraries.idle_threads
     made = ForkServer(run, child.release, grace_s)
     if names := fork_safety.outliving_fork(threads):
         log.warning(_LOST_THREADS, names)

@@ -1,4 +1,4 @@
-"""What `libevrpc serve` notes about libraries while they are imported, for a later fork."""
+"""Reseeds libraries after a fork, with what `libevrpc serve` has noted of their imports."""
 
 import contextlib
 import copy
