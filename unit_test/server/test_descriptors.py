@@ -65,16 +65,6 @@ def test_an_accepted_connection_is_not_named(keep, found, database):
     assert found() == [f"a connection to 127.0.0.1 port {database.getsockname()[1]}"]
 
 
-def test_the_search_leaves_a_socket_blocking(keep, database):
-    sock = keep(socket.create_connection(database.getsockname()))
-    socket.setdefaulttimeout(1)
-    try:
-        descriptors.unsafe_to_share()
-    finally:
-        socket.setdefaulttimeout(None)
-    assert os.get_blocking(sock.fileno())
-
-
 @pytest.mark.parametrize("pragma", ["journal_mode = wal", "mmap_size = 1000000"])
 def test_an_sqlite_file_is_unsafe(keep, found, tmp_path, pragma):
     connection = keep(contextlib.closing(sqlite3.connect(path := tmp_path / "shop.db")))
@@ -135,6 +125,8 @@ from libevrpc import RpcServer
 dropped = [socket.create_connection(("127.0.0.1", int(sys.argv[1])))]
 dropped.append(dropped)
 del dropped
+pair = socket.socketpair()
+socket.setdefaulttimeout(30)  # The search for connections must not apply it to their descriptors.
 table, scratch = open("table", "rb", 0), tempfile.TemporaryFile(buffering=0)
 table.read(1)
 scratch.write(b"a")
@@ -145,7 +137,7 @@ def work():
     row = [table.read(2).decode(), scratch.read().decode(), numpy.random.random()]
     log.write(json.dumps(row).encode() + b"\\n")
 with RpcServer("127.0.0.1:0", processes=2, on_start=work):
-    print(table.tell(), os.fstat(scratch.fileno()).st_size)
+    print(table.tell(), os.fstat(scratch.fileno()).st_size, os.get_blocking(pair[0].fileno()))
 """
 
 
@@ -166,4 +158,4 @@ def test_each_child_has_its_own_offsets_and_numbers_beside_inherited_files(
     first, second = map(json.loads, (tmp_path / "log").read_text().splitlines())
     assert first[:2] == second[:2] == ["12", "ab"]
     assert first[2] != second[2]
-    assert output.split() == [b"1", b"1"]
+    assert output.split() == [b"1", b"1", b"True"]

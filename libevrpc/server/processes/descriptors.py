@@ -152,8 +152,7 @@ def _can_separate(path: str, flags: int) -> bool:
     """Return False for a file that may be a database, or that this user cannot open again.
 
     A database is not safe even with its own offset: a child has its cache, but none of its locks
-    (https://www.sqlite.org/howtocorrupt.html, "Carrying an open database connection across a
-    fork()").
+    (fcntl(2): "Record locks are not inherited by a child created via fork(2)").
     """
     if _writes_in_place(flags) and os.stat(path).st_nlink:
         return False
