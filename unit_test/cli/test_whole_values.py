@@ -141,4 +141,4 @@ def test_bytes_of_protobuf_lose_no_characters(send):
 
 
 def test_an_argument_named_result_is_not_dropped(served, run):
-    assert "by name" in run("call", served.address, "Store.echo", "-d", '{"result": null}').err
+    assert run("call", served.address, "Store.echo", "-d", '{"result": 7}').out == "7\n"
