@@ -56,17 +56,19 @@ class CenterList:
     """Center addresses in the order to ask them: those that a center named, then configured ones.
 
     Named centers are stored on disk too, so that a process whose configured centers are all gone
-    still finds those that replaced them. One thread, or under one lock.
+    still finds those that replaced them. It asks them last, since a configured address may lead to
+    another cluster by then, as a tunnel does. One thread, or under one lock.
 
     Attributes:
         configured: the addresses in the target.
         named: the addresses that a center named last.
-        addresses: both, each once.
+        stored: those that a center named to an earlier process; empty once there are `named` ones.
+        addresses: all three, each once.
     """
 
-    __slots__ = ("_at", "addresses", "configured", "named")
+    __slots__ = ("_at", "addresses", "configured", "named", "stored")
 
-    def __init__(self, configured: Iterable[str], named: Iterable[str] = ()) -> None:
+    def __init__(self, configured: Iterable[str], stored: Iterable[str] = ()) -> None:
         """Start at the first address.
 
         Raises:
@@ -76,13 +78,13 @@ class CenterList:
         self.named: tuple[str, ...] = ()
         self.addresses: tuple[str, ...] = ()
         self._at = 0
-        self._join(tuple(named))
+        self._join((), tuple(stored))
         if not self.addresses:
             raise ConfigError("no center is configured; write center://host:port,host:port")
 
-    def _join(self, named: tuple[str, ...]) -> None:
-        self.named = named[:CENTERS_MAX]
-        self.addresses = tuple(dict.fromkeys(self.named + self.configured))[:CENTERS_MAX]
+    def _join(self, named: tuple[str, ...], stored: tuple[str, ...] = ()) -> None:
+        self.named, self.stored = named, stored
+        self.addresses = tuple(dict.fromkeys(named + self.configured + stored))[:CENTERS_MAX]
 
     @property
     def current(self) -> str:

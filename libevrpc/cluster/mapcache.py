@@ -7,10 +7,13 @@ production, the simulator in tests. It guarantees:
   restart, since the map is stored on disk.
 * An empty map takes no servers away. Centers publish one only after every server has left, so it
   is taken, but calls go on with the last servers: if these are gone the calls fail either way.
-* The map of another cluster is taken only if no listed center has the old cluster: after ROUNDS_MAX
-  rounds that asked all of them, or at once if no known server accepts a connection either. This is
-  how a cluster looks after its centers lost their disks. The rounds of earlier processes count.
-  The map of a temporary cluster is replaced at once, since that cluster never returns.
+* A new client calls the cluster of the first center that answers with a map, and asks the
+  configured centers before the stored ones. It uses the stored servers only if all configured
+  centers have failed or are silent.
+* After that, the map of another cluster is taken only if no listed center has the old cluster:
+  after ROUNDS_MAX rounds that asked all of them, or at once if no known server accepts a connection
+  either. This is how a cluster looks after its centers lost their disks. The map of a temporary
+  cluster is replaced at once, since that cluster never returns. No server of the old cluster stays.
 * While no center answers the map stays as it is, without a time limit.
 
 The client pulls the map, with the servers' loads, every 30 to 60 s. In between it keeps a long-poll
@@ -25,7 +28,7 @@ delays nothing.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import assert_never
 
 import msgpack
@@ -42,7 +45,6 @@ from libevrpc.cluster.centers import (
 )
 from libevrpc.cluster.clustermap import TEMPORARY_PREFIX, ClusterMap
 from libevrpc.cluster.part_patch import apply_patch
-from libevrpc.cluster.rounds import Rounds
 from libevrpc.errors import ProtocolError
 from libevrpc.gen import center_pb2
 
@@ -53,6 +55,8 @@ DIALLED_MAX = 32
 """Known servers, drawn at random, that are dialled to see whether any still runs."""
 REFRESH_MIN_S = 1.0
 """Shortest time between a pull and another one that failing calls cause."""
+HURRY_S = 0.1
+"""A client with a stored map waits so long for its first center, and then asks all the others."""
 SPREAD_MAX_S = 30.0
 FULL_NOTE_S = 600.0
 """How often the log has that a center had no place for the long-poll."""
@@ -69,6 +73,7 @@ class PullPolicy:
         long_poll: keep a long-poll open.
         long_poll_s: how long a center may hold it; the answer may take pull_timeout_s more.
         backoff: after failures.
+        patience_s: how long a new client waits for silent centers before it uses its stored map.
     """
 
     pull_min_s: float = 30.0
@@ -77,6 +82,7 @@ class PullPolicy:
     long_poll: bool = True
     long_poll_s: float = 25.0
     backoff: BackoffPolicy = CENTER_BACKOFF
+    patience_s: float = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +161,7 @@ class Pull:
 
 @dataclass(frozen=True, slots=True)
 class MapAdopted:
-    """Action: balance over this map from now on; it has at least one server."""
+    """Action: balance over this map from now on. It is empty only if the cluster has changed."""
 
     map: ClusterMap
 
@@ -208,6 +214,21 @@ class _Request:
     stamp: tuple[int, int]
 
 
+@dataclass(frozen=True, slots=True)
+class _Rounds:
+    """The rounds in a row that asked every center and did not find the client's cluster.
+
+    Attributes:
+        other_id: the cluster that they found.
+        count: how many they are.
+        counted_s: when the last one was counted.
+    """
+
+    other_id: str = ""
+    count: int = 0
+    counted_s: float = -NEVER_S
+
+
 class MapCache:
     """The map of one client. One thread, or under one lock.
 
@@ -216,15 +237,13 @@ class MapCache:
 
     Attributes:
         map: the newest map taken; None before the first.
-        usable: the newest map with servers: the one to balance over.
+        usable: the one to balance over: the newest map with servers, if the cluster has had any.
+        fallback: the stored map with servers, while it is held back for the centers' answer.
         reached: a center that follows a leader has answered since this object was made.
         confirmed: such a center has sent `usable`, or has nothing newer, since this object was
             made. Until then a stored map may be out of date.
         errors: the listed centers whose last answer was of no use, with that answer. The mapping is
             replaced, never changed, so any thread may read it.
-        rounds: those that found only another cluster. The driver sets the stored ones before
-            `start`, and stores each change.
-        checked: a pull has found the client's cluster, or has asked every center in vain.
     """
 
     def __init__(
@@ -249,12 +268,16 @@ class MapCache:
         self._policy = policy or PullPolicy()
         self.map: ClusterMap | None = None
         self.usable: ClusterMap | None = None
+        self.fallback: ClusterMap | None = None
         self.reached = False
         self.confirmed = False
         self.errors: Mapping[str, NotReady | Failed] = {}
         self._notes: list[CacheAction] = []
-        named = self._restore(record)
-        self.centers = CenterList(shuffled(centers, rng), shuffled(named, rng))
+        stored = self._restore(record)
+        self._is_map_stored = self.map is not None
+        """No center has answered for `map` yet, so that of any other cluster replaces it."""
+        self._hurry_s = self._fallback_s = NEVER_S
+        self.centers = CenterList(shuffled(centers, rng), shuffled(stored, rng))
         self._revision = 0  # of `map`
         self._numbers = 0
         self._pull: _Request | None = None
@@ -269,21 +292,19 @@ class MapCache:
         self._round: dict[str, Answer] = {}
         """Answers to the present pull, by center, while none was from our cluster."""
         self._hurried: dict[int, _Request] = {}
-        """Further requests of the first round, by number; see `hurry`."""
-        self.rounds = Rounds()
-        self.checked = False
+        """Further requests of the first round, by number; see `_hurry`."""
+        self._rounds = _Rounds()
         self._dialling = False
         self._servers_gone = False
         self._owner_asked = False
         """The first pull, whose answer names the center that serves this client, is done."""
 
     def start(self, now_s: float) -> list[CacheAction]:
-        """Balance over the stored map, if there is one, and pull at once."""
+        """Pull at once."""
         actions, self._notes = self._notes, []
-        if self.usable is not None:
-            actions.append(MapAdopted(self.usable))
+        if self._is_map_stored:
+            self._hurry_s, self._fallback_s = now_s + HURRY_S, now_s + self._policy.patience_s
         self._pull_due_s = now_s
-        self._open_poll(now_s)
         return actions + self.tick(now_s)
 
     def next_deadline_s(self) -> float:
@@ -292,7 +313,7 @@ class MapCache:
         if self._hurried:
             pull_s = min(each.deadline_s for each in self._hurried.values())
         poll_s = self._poll.deadline_s if self._poll else self._poll_due_s
-        return min(pull_s, poll_s)
+        return min(pull_s, poll_s, self._hurry_s, self._fallback_s)
 
     def tick(self, now_s: float) -> list[CacheAction]:
         """Give up overdue requests, send those that are due."""
@@ -300,6 +321,11 @@ class MapCache:
         for request in (self._pull, self._poll, *self._hurried.values()):
             if request is not None and now_s >= request.deadline_s:
                 actions += self.answered(request.number, Failed("no answer in time"), now_s)
+        if now_s >= self._hurry_s:
+            self._hurry(now_s, actions)
+        if now_s >= self._fallback_s:
+            self.usable, self.fallback, self._fallback_s = self.fallback, None, NEVER_S
+            actions += [MapAdopted(self.usable)] if self.usable else []
         if self._pull is None and not self._hurried and now_s >= self._pull_due_s:
             self._pull = self._ask(self._center_to_pull(), now_s, 0.0, actions)
             self._pulled_s = now_s
@@ -341,30 +367,18 @@ class MapCache:
             self._pull_due_s = now_s
         return self.tick(now_s)
 
-    def hurry(self, now_s: float) -> list[CacheAction]:
-        """Ask all remaining centers of the first round at once, since the process is ending."""
-        if self.checked or self._hurried:
-            return []
-        actions: list[CacheAction] = []
+    # -- requests ---------------------------------------------------------------------
+
+    def _hurry(self, now_s: float, actions: list[CacheAction]) -> None:
+        """Ask the remaining configured centers at once, so that a frozen one cannot hide them."""
+        self._hurry_s = NEVER_S
         if self._pull is not None:
             self._hurried[self._pull.number], self._pull = self._pull, None
         asked = {*self._round, *(each.center for each in self._hurried.values())}
-        for center in self.centers.addresses:
+        for center in self.centers.configured:
             if center not in asked:
                 request = self._ask(center, now_s, 0.0, actions)
                 self._hurried[request.number] = request
-        return actions
-
-    def round_may_count(self, now_s: float) -> bool:
-        """Return whether the present round has found another cluster, and is due. Any thread."""
-        found = any(isinstance(each, MapAnswer) for each in self._round.copy().values())
-        return found and self._is_count_due(now_s)
-
-    def _is_count_due(self, now_s: float) -> bool:
-        """Return whether a round counts now: rounds after failures follow each other fast."""
-        return now_s >= self.rounds.counted_s + self._policy.pull_min_s
-
-    # -- requests ---------------------------------------------------------------------
 
     def _ask(
         self, center: str, now_s: float, wait_s: float, actions: list[CacheAction]
@@ -403,8 +417,7 @@ class MapCache:
         if newer is not None:
             self._round.clear()
             self._hurried.clear()
-            self.rounds = replace(self.rounds, count=0)
-            self.checked = True
+            self._rounds = _Rounds(counted_s=self._rounds.counted_s)
             self._servers_gone = False
             self._pull_backoff.succeeded()
             self.centers.prefer(request.center)
@@ -417,12 +430,27 @@ class MapCache:
             return
         self._round[request.center] = answer
         self._advance_from(request.center)
+        if self._fallback_s < NEVER_S:
+            self._weigh_fallback(answer, now_s)
         if isinstance(answer, MapAnswer):
             self._pull_due_s = now_s
         else:
             self._pull_due_s = now_s + self._pull_backoff.failed()
         if self._round.keys() >= set(self.centers.addresses):
             self._end_round(now_s, actions)
+
+    def _weigh_fallback(self, answer: Answer, now_s: float) -> None:
+        """Decide about the stored map after a center of the first round has sent none."""
+        centers = self.centers
+        listed = answer.centers if isinstance(answer, NotReady) else ()
+        is_foreign = listed and centers.stored and set(listed).isdisjoint(centers.stored)
+        if centers.configured and (is_foreign or getattr(answer, "auth_error", False)):
+            # A center is there, and what is stored may belong to another cluster than it does.
+            self.fallback, self.centers = None, CenterList(centers.configured)
+        if len(self._round) == 1:
+            self._hurry_s = now_s
+        if self._round.keys() >= set(centers.configured):
+            self._hurry_s, self._fallback_s = NEVER_S, now_s
 
     def _polled(
         self, request: _Request, answer: Answer, now_s: float, actions: list[CacheAction]
@@ -472,15 +500,19 @@ class MapCache:
             case MapAnswer(found, centers, stale, places, _, spread_s):
                 held = self.map
                 if found is not None and held and found.cluster_id != held.cluster_id:
-                    if not held.cluster_id.startswith(TEMPORARY_PREFIX):
+                    if not (self._is_map_stored or held.cluster_id.startswith(TEMPORARY_PREFIX)):
                         return None
                     held = None
                 newer = found is not None and (held is None or found.stamp > held.stamp)
                 changed, self._spread_s = self._name_centers(centers, places), spread_s
                 if found is not None and newer:
                     self._adopt(found, actions, answer.revision)
+                elif held and self.usable is None and held.servers:  # The stored map is right.
+                    self._adopt(held, actions)
                 elif changed:
                     actions.append(self._record())
+                self._is_map_stored, self.fallback = False, None
+                self._hurry_s = self._fallback_s = NEVER_S
                 if not stale:
                     self._confirm()
                 return newer
@@ -500,7 +532,6 @@ class MapCache:
         A round without any map shows nothing: it neither counts nor interrupts the count.
         """
         answers, self._round = list(self._round.values()), {}
-        self.checked = True
         gone, self._servers_gone = self._servers_gone, False
         maps = [
             each.map for each in answers if isinstance(each, MapAnswer) and each.map is not None
@@ -510,18 +541,20 @@ class MapCache:
         self._pull_due_s = now_s + self._interval_s()
         other = maps[-1]
         agreed = all(each.cluster_id == other.cluster_id for each in maps)
-        if self._is_count_due(now_s):
-            again = agreed and other.cluster_id == self.rounds.other_id
-            count = self.rounds.count + 1 if again else int(agreed)
-            self.rounds = Rounds(other.cluster_id, count, now_s)
+        rounds = self._rounds
+        # Rounds after failures follow each other fast, so not each of them counts.
+        if now_s >= rounds.counted_s + self._policy.pull_min_s:
+            again = agreed and other.cluster_id == rounds.other_id
+            count = rounds.count + 1 if again else int(agreed)
+            self._rounds = _Rounds(other.cluster_id, count, now_s)
             text = f"centers have the map of another cluster id={other.cluster_id}"
             actions.append(Note(f"{text} pulls={count}"))
         # One wrong center must not win while the others restart: a cluster that has replaced ours
         # answers from at least half of the configured addresses.
         not_ready = any(isinstance(each, NotReady) for each in answers)
         replaced = agreed and not not_ready and 2 * len(maps) >= len(self.centers.configured)
-        if self.rounds.count >= ROUNDS_MAX or (gone and replaced):
-            self.rounds = Rounds()
+        if self._rounds.count >= ROUNDS_MAX or (gone and replaced):
+            self._rounds = _Rounds()
             actions.append(Note(f"taking the map of another cluster id={other.cluster_id}"))
             self._adopt(other, actions)
             self._confirm()
@@ -552,20 +585,24 @@ class MapCache:
         """
         if not centers:
             return False
-        before = set(self.centers.named)
+        before = set(self.centers.named or self.centers.stored)
         known = (each for each in self.centers.addresses if each in centers)
         self.centers.set_named((*places, *known, *shuffled(centers, self._rng)))
         return before != set(self.centers.named)
 
     def _adopt(self, found: ClusterMap, actions: list[CacheAction], revision: int = 0) -> None:
         self.map, self._revision = found, revision
-        if found.servers:
+        if found.servers or (self.usable and self.usable.cluster_id != found.cluster_id):
             self.usable = found
             actions += [self._record(), MapAdopted(found)]
             return
         actions.append(self._record())
         # Without servers to go on with, calls fail with the reason. `dev` reports its own restarts.
-        if self.usable and not found.cluster_id.startswith(TEMPORARY_PREFIX):
+        if (
+            self.usable
+            and self.usable.servers
+            and not found.cluster_id.startswith(TEMPORARY_PREFIX)
+        ):
             actions.append(Note("map without servers: calls go on with the last known servers"))
 
     def _interval_s(self) -> float:
@@ -577,7 +614,8 @@ class MapCache:
     def _record(self) -> PersistRecord:
         newest = self.map.encode() if self.map else None
         usable = self.usable.encode() if self.usable and self.usable is not self.map else None
-        record: bytes = msgpack.packb([RECORD_FORMAT, newest, usable, list(self.centers.named)])
+        centers = self.centers.named or self.centers.stored
+        record: bytes = msgpack.packb([RECORD_FORMAT, newest, usable, centers])
         return PersistRecord(record)
 
     def _restore(self, record: bytes | None) -> tuple[str, ...]:
@@ -589,11 +627,10 @@ class MapCache:
             if record_format != RECORD_FORMAT or not all(isinstance(c, str) for c in centers):
                 raise ValueError(f"format {record_format!r}")
             restored = ClusterMap.decode(newest) if newest is not None else None
-            self.usable = ClusterMap.decode(usable) if usable is not None else restored
+            fallback = ClusterMap.decode(usable) if usable is not None else restored
         except (ValueError, TypeError, ProtocolError) as exc:
             self._notes.append(Note(f"stored map is unreadable, starting without: {exc}"))
             return ()
         self.map = restored
-        if self.usable is not None and not self.usable.servers:
-            self.usable = None
+        self.fallback = fallback if fallback and fallback.servers else None
         return tuple(centers)

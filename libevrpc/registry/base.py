@@ -20,6 +20,7 @@ from libevrpc.config.derived import registry_tls_mode
 from libevrpc.config.spelling import closest
 from libevrpc.errors import ConfigError, Errno, RpcError
 from libevrpc.net.addresses import Endpoint
+from libevrpc.registry.state_file import patience_of
 from libevrpc.registry.targets import TLS_SCHEMES, Target
 
 if TYPE_CHECKING:
@@ -89,9 +90,10 @@ class Resolver(Protocol):
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
         """Pass the servers to `on_update`, now and after each change. It must not block.
 
-        What is known already (a fixed list, cached endpoints) is passed before this returns,
-        everything else on the resolver's thread. A cached set is passed again once the registry has
-        confirmed it. An unreachable registry never causes an empty set.
+        A fixed list is passed before this returns, everything else on a thread of the resolver.
+        Cached endpoints are passed only if the registry fails or is silent, since the target may
+        lead to another one than before, and again once it has confirmed them. An unreachable
+        registry never causes an empty set.
         """
 
     def error_state(self) -> RpcError | None:
@@ -182,6 +184,8 @@ def open_resolver(target: Target, service: str, settings: ClientSettings) -> Res
         text = "registry_tls = required does not cover DNS: the system's resolver looks up %s"
         logging.getLogger(__name__).warning(text, target.text)
     resolver: Resolver = _adapter(target, settings).resolver(target, service, settings)
+    if hasattr(resolver, "patience_s"):  # It is a `SessionResolver`, which imports this module.
+        resolver.patience_s = patience_of(settings)
     return resolver
 
 

@@ -17,6 +17,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.system import system
 
 if TYPE_CHECKING:
+    from libevrpc.config.client_settings import ClientSettings
     from libevrpc.config.server_settings import ServerSettings
 
 log = logging.getLogger(__name__)
@@ -27,6 +28,17 @@ RECORD_BYTES_MAX = 16 << 20
 RECORDS_MAX = 256
 """Most records of one kind in a folder. Each service and each address of a server makes one, and a
 server that listens on any free port has a new address after each start."""
+
+PATIENCE_MIN_S, PATIENCE_MAX_S = 0.5, 2.0
+"""The range of `patience_of`. A registry behind a tunnel needs several round trips to answer."""
+
+
+def patience_of(settings: ClientSettings) -> float:
+    """Return how long a new client waits for a silent registry before it calls stored servers.
+
+    The first call keeps half of its time.
+    """
+    return min(max(settings.timeout_s / 2, PATIENCE_MIN_S), PATIENCE_MAX_S)
 
 
 def state_folder(configured: str) -> Path | None:

@@ -28,7 +28,7 @@ from libevrpc.registry.session import (
     SessionLost,
     WatchSession,
 )
-from libevrpc.registry.state_file import StateFile
+from libevrpc.registry.state_file import PATIENCE_MAX_S, PATIENCE_MIN_S, StateFile
 
 log = get_logger(__name__)
 
@@ -86,6 +86,7 @@ class WatchMachine:
 
     * A burst of changes costs two fetches: one at once, and one a window later for all the rest.
     * While the registry cannot be reached, the last list stays.
+    * Cached endpoints are used only after `fall_back`, and never once the registry has answered.
     * A registry that was unreachable may have restarted empty, with its servers about to announce
       themselves again. So for `settle_s` after an error new servers are added and missing ones are
       kept: clients would else send all calls to the first server that returns. Cached endpoints may
@@ -114,8 +115,7 @@ class WatchMachine:
         """There was an error since a list was last taken without adding missing servers to it."""
         self.current: EndpointSet | None = None
         """The set that the client has."""
-        if cached:
-            self.current = EndpointSet(tuple(cached), remembered=True)
+        self.cached = tuple(cached)
         self.error = ""
         """Why the last step failed; empty: it succeeded."""
         self.excess = 0
@@ -125,6 +125,13 @@ class WatchMachine:
     def confirmed(self) -> bool:
         """True if the present set comes from the registry, not from an earlier process."""
         return self.current is not None and not self.current.remembered
+
+    def fall_back(self) -> EndpointSet | None:
+        """Use the cached endpoints if the client has no set yet; return its new set, if any."""
+        if self.current is not None or not self.cached:
+            return None
+        self.current = EndpointSet(self.cached, remembered=True)
+        return self.current
 
     def next_step(self, now_s: float) -> WatchPlan:
         """Return the next step."""
@@ -213,7 +220,8 @@ class WatchMachine:
 class SessionResolver:
     """Follows one service through the sessions of an adapter. See `Resolver`.
 
-    Runs one thread, `libevrpc-watch`. In a forked child `close` does nothing.
+    Runs one thread, `libevrpc-watch`, and a second one while it holds cached endpoints back. In a
+    forked child `close` does nothing.
 
     Args:
         registry: the target, for log and errors.
@@ -221,6 +229,9 @@ class SessionResolver:
         make_session: makes a session; an exception counts as a failed `open`.
         folder: where endpoints are cached (`state_folder`); None: nowhere.
         policy: when to ask, and how long missing servers are kept after an error.
+
+    Attributes:
+        patience_s: see `patience_of`. It is read at the start.
     """
 
     def __init__(
@@ -241,6 +252,9 @@ class SessionResolver:
         self._others: Collection[str] = ()
         self._follows_services = False
         self._started_s = 0.0
+        self.patience_s = PATIENCE_MAX_S
+        self._first_outcome = threading.Event()
+        self._update_lock = threading.Lock()  # A cached set must not overtake the registry's.
         self._wait_lock = threading.Lock()
         self._waiting = False
         self._refresh = False
@@ -266,12 +280,27 @@ class SessionResolver:
         self._machine = WatchMachine(random.Random(), WatchPolicy(refresh_s=every_s))
 
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
-        """See `Resolver.start`: cached endpoints are passed on at once."""
+        """See `Resolver.start`."""
         self._on_update = on_update
         self._started_s = monotonic_s()
-        if self._machine.current is not None:
-            on_update(self._machine.current)
         self._thread.start()
+        if self._machine.cached:
+            threading.Thread(target=self._await_answer, name="libevrpc-cache", daemon=True).start()
+
+    def _await_answer(self) -> None:
+        """Fall back if the first request takes too long, or a session knows that it will."""
+        if self._first_outcome.wait(PATIENCE_MIN_S):
+            return
+        session = self._session
+        if session is None or not session.pending_error():
+            self._first_outcome.wait(self.patience_s - PATIENCE_MIN_S)
+        self._fall_back()
+
+    def _fall_back(self) -> None:
+        assert self._on_update is not None
+        with self._update_lock:
+            if not self._ending and (cached := self._machine.fall_back()):
+                self._on_update(cached)
 
     def error_state(self) -> RpcError | None:
         """See `Resolver.error_state`."""
@@ -325,6 +354,7 @@ class SessionResolver:
         if self._process != os.getpid():
             return
         self._ending = True
+        self._first_outcome.set()
         session = self._session
         self._retry_delay.wake()
         if session is not None:
@@ -395,7 +425,9 @@ class SessionResolver:
         else:  # one more request, but only without servers: the error can name a similar service
             self._others = () if found else _others_of(session)
         failed_before = machine.error
-        fresh = machine.fetched(found, monotonic_s())
+        with self._update_lock:
+            fresh = machine.fetched(found, monotonic_s())
+        self._first_outcome.set()
         if failed_before:
             log.info("registry answers again: %s service=%s", self._registry, self._service)
         self._warn_of_length(machine.excess)
@@ -442,6 +474,8 @@ class SessionResolver:
         lost = lost or step is WatchStep.OPEN
         if lost:
             self._drop_session()
+        self._fall_back()
+        self._first_outcome.set()
         current = self._machine.current
         first = self._machine.failed(reason or "no reason given", lost, monotonic_s())
         is_new = self._failures.must_log(reason, is_first=first)

@@ -7,7 +7,10 @@ from libevrpc.errors import ConfigError
 
 
 def test_rotation_starts_with_named_centers_and_wraps() -> None:
-    centers = CenterList(["a:1", "b:1"], ["n:1", "b:1"])
+    centers = CenterList(["a:1", "b:1"], ["old:1", "b:1"])
+    assert centers.addresses == ("a:1", "b:1", "old:1")
+    centers.set_named(["n:1", "b:1"])
+    centers.prefer("n:1")
     assert centers.addresses == ("n:1", "b:1", "a:1")
     assert [centers.current, centers.advance(), centers.advance(), centers.advance()] == [
         "n:1",

@@ -90,11 +90,9 @@ def test_older_and_equal_maps_are_refused() -> None:
 def test_map_and_centers_survive_a_restart() -> None:
     stored = records(answer_all(cache_of(), [MapAnswer(published(3, 5), ("n1:1",))]))[-1]
     again = cache_of(record=stored)
-    actions = again.start(0.0)
+    actions = play(again, dict.fromkeys(CENTERS, GONE) | {"n1:1": MapAnswer(published(3, 4))}, 2.0)
+    assert [(each.center, each.stamp) for each in pulls(actions)][3] == ("n1:1", (3, 5))
     assert adopted(actions) == [(3, 5)]
-    (pull,) = pulls(actions)
-    assert (pull.center, pull.stamp) == ("n1:1", (3, 5))
-    assert adopted(again.answered(pull.number, MapAnswer(published(3, 4)), 0.0)) == []
 
 
 def test_a_stored_center_alone_is_enough_to_start() -> None:
@@ -149,9 +147,8 @@ def test_an_empty_map_is_taken_and_the_servers_stay_in_use() -> None:
     assert adopted(actions) == [(3, 5)]
     assert cache.map == published(3, 6, servers=0)
     again = cache_of(record=records(actions)[-1])
-    assert adopted(again.start(0.0)) == [(3, 5)]
+    assert adopted(answer_all(again, [GONE] * 3 + [MapAnswer(published(3, 5))])) == [(3, 5)]
     assert again.map == published(3, 6, servers=0)
-    assert adopted(again.answered(1, MapAnswer(published(3, 5)), 0.0)) == []
 
 
 def test_a_stored_map_is_unconfirmed_until_a_center_with_a_leader_answers() -> None:
@@ -333,6 +330,13 @@ def play(
     return actions
 
 
+def running(policy: PullPolicy, found: ClusterMap) -> MapCache:
+    """Return a cache that has a map from a center. `start` makes it pull again."""
+    cache = cache_of(policy)
+    answer_all(cache, [MapAnswer(found)])
+    return cache
+
+
 OURS = MapAnswer(None)
 """What a center of the client's own cluster says as long as there is no newer map."""
 
@@ -342,9 +346,9 @@ OURS = MapAnswer(None)
 def test_another_cluster_is_taken_at_once_when_no_known_server_is_left(
     policy: PullPolicy, answers: list[Answer]
 ) -> None:
-    cache = cache_of(policy, record_of(published(3, 5, servers=2)))
+    cache = running(policy, published(3, 5, servers=2))
     actions = play(cache, dict(zip(CENTERS, answers, strict=True)), 2.0)
-    assert adopted(actions) == [(3, 5), (1, 1)]
+    assert adopted(actions) == [(1, 1)]
     assert cache.confirmed
     dialled = next(each.servers for each in actions if isinstance(each, DialServers))
     assert sorted(dialled) == ["10.0.0.0:1", "10.0.0.1:1"]
@@ -364,9 +368,8 @@ def test_another_cluster_is_taken_at_once_when_no_known_server_is_left(
 def test_another_cluster_is_not_taken_while_ours_may_be_healthy(
     answers: list[Answer], accepted: bool
 ) -> None:
-    cache = cache_of(PullPolicy(), record_of(published(3, 5)))
-    actions = play(cache, dict(zip(CENTERS, answers, strict=True)), 50.0, accepted)
-    assert adopted(actions) == [(3, 5)]
+    cache = running(PullPolicy(), published(3, 5))
+    assert adopted(play(cache, dict(zip(CENTERS, answers, strict=True)), 50.0, accepted)) == []
 
 
 def test_a_long_poll_answered_by_another_cluster_has_known_servers_dialled() -> None:
@@ -388,8 +391,65 @@ def test_a_long_poll_answered_by_another_cluster_has_known_servers_dialled() -> 
 
 
 def test_another_cluster_replaces_one_without_servers_at_once() -> None:
-    cache = cache_of(record=record_of(published(3, 5, servers=0)))
+    cache = running(NO_POLL, published(3, 5, servers=0))
     assert adopted(play(cache, dict.fromkeys(CENTERS, stranger()), 2.0)) == [(1, 1)]
+
+
+def test_no_server_of_the_old_cluster_stays_if_the_new_one_has_none() -> None:
+    empty = MapAnswer(published(1, 1, "them", servers=0))
+    cache = running(NO_POLL, published(3, 5))
+    assert MapAdopted(empty.map) in play(cache, dict.fromkeys(CENTERS, empty), 200.0, True)
+
+
+# -- a start with a stored map --------------------------------------------------------
+
+
+def restarted(policy: PullPolicy = NO_POLL) -> MapCache:
+    """Return a cache that has stored a map, and the center `old:1` beside the configured ones."""
+    record = msgpack.packb([1, published(3, 5).encode(), None, ["old:1"]])
+    return cache_of(policy, record)
+
+
+@pytest.mark.parametrize("policy", [NO_POLL, PullPolicy()], ids=["pulls", "long-poll"])
+@pytest.mark.parametrize("center", CENTERS)
+@pytest.mark.parametrize("other", [GONE, NotReady(("old:1",))])
+@pytest.mark.parametrize("stale", [False, True])
+def test_any_configured_center_outranks_what_is_stored(policy, center, other, stale) -> None:
+    answer = MapAnswer(published(1, 1, "them"), ("new:1",), stale)
+    answers = dict.fromkeys(CENTERS, other) | {center: answer, "new:1": GONE}
+    actions = play(restarted(policy), answers, 5.0, accepted=True)
+    assert adopted(actions) == [(1, 1)]
+    assert cache_of(record=records(actions)[-1]).fallback == answer.map
+
+
+def test_the_stored_map_is_used_at_once_when_a_center_confirms_it_or_all_refuse() -> None:
+    assert adopted(play(restarted(), dict.fromkeys(CENTERS, OURS), 0.0)) == [(3, 5)]
+    assert adopted(play(restarted(), dict.fromkeys(CENTERS, GONE), 0.0)) == [(3, 5)]
+
+
+def test_silent_centers_are_all_asked_before_the_stored_map_is_used_until_one_answers() -> None:
+    cache = restarted(PullPolicy(patience_s=1.0))
+    asked = pulls(cache.start(0.0))
+    asked += pulls(cache.tick(cache.next_deadline_s()))
+    assert sorted(each.center for each in asked) == CENTERS
+    assert cache.next_deadline_s() == 1.0
+    assert cache.tick(1.0) == [MapAdopted(published(3, 5))]
+    assert adopted(cache.answered(asked[-1].number, stranger(), 1.5)) == [(1, 1)]
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        MapAnswer(published(1, 1, "them", servers=0), ("c1:1",)),
+        MapAnswer(published(3, 6, servers=0), ("c1:1",)),
+        NotReady(("c1:1",)),
+        Failed("wrong token", auth_error=True),
+    ],
+    ids=["another cluster lacks the service", "ours does", "other centers", "refused"],
+)
+def test_nothing_stored_is_used_if_a_center_answers_without_servers(answer) -> None:
+    actions = play(restarted(), dict.fromkeys(CENTERS, answer), 10.0)
+    assert adopted(actions) == []
 
 
 # -- long-poll ------------------------------------------------------------------------
@@ -435,10 +495,10 @@ def test_long_poll_answered_too_early_does_not_spin() -> None:
     assert cache.map == published(1, 1)
 
 
-def test_stored_map_opens_the_long_poll_at_once() -> None:
-    stored = records(answer_all(cache_of(), [MapAnswer(published(3, 5))]))[-1]
-    waits = [pull.wait_s for pull in pulls(cache_of(PullPolicy(), stored).start(0.0))]
-    assert waits == [0.0, 25.0]
+def test_a_stored_map_opens_the_long_poll_once_a_center_has_confirmed_it() -> None:
+    cache = restarted(PullPolicy())
+    (pull,) = pulls(cache.start(0.0))
+    assert [each.wait_s for each in pulls(cache.answered(pull.number, OURS, 0.0))] == [25.0]
 
 
 answers = st.one_of(
@@ -473,7 +533,7 @@ def test_stamps_never_go_back_within_a_cluster_even_across_restarts(
         while not queue:
             now_s = max(now_s, cache.next_deadline_s())
             queue = pulls(cache.tick(now_s))
-        now_s += late_s
+        now_s, usable = now_s + late_s, cache.usable
         actions = cache.answered(queue.pop(0).number, answer, now_s)
         queue += pulls(actions)
         stored = records(actions)[-1] if records(actions) else stored
@@ -481,7 +541,7 @@ def test_stamps_never_go_back_within_a_cluster_even_across_restarts(
         if before is not None:
             assert after is not None
             assert after.cluster_id != before.cluster_id or after.stamp >= before.stamp
-        if cache.usable is not None:
+        if usable is not None and usable.servers and usable.cluster_id == after.cluster_id:
             assert cache.usable.servers
 
 

@@ -63,8 +63,15 @@ def test_a_new_server_asks_where_to_report_and_stores_the_answer() -> None:
     record, report = reporter.answered(1, PLACES, 0.1)
     assert isinstance(record, PersistRecord)
     assert report == SendReport(2, "c2:1")
-    again = reporter_of(record.record)
-    assert again.start(5.0) == [SendReport(1, "c2:1")]
+    assert reporter_of(record.record, ["new:1"]).centers.addresses == ("new:1", *PLACES.places)
+
+
+@pytest.mark.parametrize("answer", [Accepted(("staging:1",)), NotReady(("staging:1",))])
+def test_a_restarted_server_joins_the_cluster_that_its_target_leads_to(answer) -> None:
+    reporter = reporter_of(msgpack.packb([1, ["production:1"]]), ["tunnel:1"])
+    assert reporter.start(0.0) == [AskPlaces(1, "tunnel:1")]
+    assert sent(reporter.answered(1, answer, 0.0)).center == "staging:1"
+    assert "production:1" not in reporter.centers.addresses
 
 
 def test_report_goes_to_the_owner_each_second() -> None:
@@ -88,10 +95,10 @@ def test_a_slow_answer_delays_the_next_report() -> None:
 def test_a_stored_center_alone_is_enough() -> None:
     record = msgpack.packb([1, ["old:1"]])
     reporter = reporter_of(record, [])
-    assert reporter.start(0.0) == [SendReport(1, "old:1")]
-    reporter = reporter_of(record)
-    report = sent(reporter.start(0.0))
-    assert type(changes(reporter.answered(report.number, Accepted(), 0.0))[0]) is Registered
+    assert reporter.start(0.0) == [AskPlaces(1, "old:1")]
+    reporter = reporter_of(record, ["c1:1"])
+    reporter.start(0.0)
+    assert reporter.answered(1, GONE, 0.0) == [AskPlaces(2, "old:1")]
 
 
 def test_dead_owner_costs_one_failed_try_and_gets_its_reports_back() -> None:
@@ -110,8 +117,9 @@ def test_dead_owner_costs_one_failed_try_and_gets_its_reports_back() -> None:
 
 
 def test_if_all_owners_failed_lately_the_center_that_answers_stays_in_use() -> None:
-    reporter = reporter_of(msgpack.packb([1, ["n1:1"]]))
-    report = sent(reporter.start(0.0))
+    reporter = reporter_of()
+    reporter.start(0.0)
+    report = sent(reporter.answered(1, Accepted(("n1:1",)), 0.0))
     report = sent(reporter.answered(report.number, GONE, 0.0))
     assert report.center == "c1:1"
     reporter.answered(report.number, Accepted(), 0.0)
@@ -290,9 +298,10 @@ UNSEEN = Accepted(in_map=False)
 
 
 def test_a_server_is_registered_once_it_is_in_the_map() -> None:
-    reporter = reporter_of(msgpack.packb([1, ["c1:1"]]))
+    reporter = reporter_of()
     now_s, waits = 0.0, []
-    report = sent(reporter.start(now_s))
+    reporter.start(now_s)
+    report = sent(reporter.answered(1, Accepted(("c1:1",)), now_s))
     for _ in range(5):
         assert changes(reporter.answered(report.number, UNSEEN, now_s)) == []
         waits.append(round(reporter.next_deadline_s() - now_s, 3))

@@ -182,7 +182,8 @@ def test_without_settling_time_the_first_list_is_taken() -> None:
 
 def test_cached_endpoints_are_used_until_the_first_list() -> None:
     machine = WatchMachine(Highest(), POLICY, (A, B))
-    assert machine.current == EndpointSet((A, B), remembered=True)
+    assert machine.current is None
+    assert machine.fall_back() == EndpointSet((A, B), remembered=True)
     assert not machine.confirmed
     opened(machine)
     assert fetch(machine, 0.0, B) == listed(B)  # A may be long gone
@@ -195,8 +196,16 @@ def test_cached_endpoints_are_passed_on_again_when_confirmed() -> None:
     assert fetch(machine, 0.0, A) == listed(A)
 
 
-def test_a_first_empty_list_replaces_cached_endpoints_only_later() -> None:
+def test_cached_endpoints_are_not_used_once_the_registry_has_answered() -> None:
     machine = WatchMachine(Highest(), POLICY, (A,))
+    opened(machine)
+    assert fetch(machine, 0.0) == listed()
+    assert machine.fall_back() is None
+
+
+def test_a_first_empty_list_replaces_cached_endpoints_in_use_only_later() -> None:
+    machine = WatchMachine(Highest(), POLICY, (A,))
+    machine.fall_back()
     opened(machine)
     assert fetch(machine, 0.0) is None  # the registry may have restarted with us
     assert machine.next_step(0.0).wait_s == pytest.approx(3.0)

@@ -221,9 +221,34 @@ def test_an_empty_list_is_passed_on_and_not_cached(
     assert error is not None
     assert error.text == "service x.Y has no server in registry fake://r"
     resolver.close()
+    registry.fails["open"] = RegistryError("down")
     again = resolver_at(registry, tmp_path)
     again.start(lists.put)
     assert lists.get(timeout=WAIT_S).remembered
+    again.close()
+
+
+@pytest.mark.parametrize(
+    ("holds", "pending_error", "patience_s"),
+    [(False, "", 3600.0), (True, "", 0.0), (True, "refused", 3600.0)],
+    ids=["answers", "silent", "cannot connect"],
+)
+def test_cached_endpoints_are_held_back_for_the_answer_of_the_registry(
+    registry, resolver, lists, tmp_path, holds, pending_error, patience_s
+) -> None:
+    registry.servers = (A,)
+    resolver.start(lists.put)
+    lists.get(timeout=WAIT_S)
+    resolver.close()
+    registry.servers, registry.pending_error = (B,), pending_error
+    registry.holds = {"open"} if holds else set()
+    again = resolver_at(registry, tmp_path)
+    again.patience_s = patience_s
+    again.start(lists.put)
+    if holds:
+        assert lists.get(timeout=WAIT_S) == listed(A, remembered=True)
+    registry.go.set()
+    assert lists.get(timeout=WAIT_S) == listed(B)
     again.close()
 
 

@@ -142,8 +142,10 @@ def test_a_client_calls_servers_that_it_remembers(
 
 
 @pytest.mark.parametrize("stored", FOLDERS[3:], indirect=True)
-def test_a_client_continues_the_count_of_rounds(stored: Path, server: RpcServer) -> None:
-    """Two rounds are stored, so the client's only round makes it take the other cluster's map."""
+def test_a_client_leaves_its_stored_map_for_another_cluster(
+    stored: Path, server: RpcServer
+) -> None:
+    """These releases also stored files `rounds-*`, which nothing reads."""
     state = str(stored / "state")
     with (
         other_cluster(stored),
@@ -152,7 +154,7 @@ def test_a_client_continues_the_count_of_rounds(stored: Path, server: RpcServer)
         new.add_object(Foo())
         with RpcClient(CENTERS_TARGET, state_dir=state, pull_min_s=600, pull_max_s=600) as client:
             assert client.call("Foo.add", 1, 2, timeout_s=WAIT_S) == 3
-            wait_until(lambda: [each.address for each in client.endpoints("Foo")] == [new.address])
+            assert [each.address for each in client.endpoints("Foo")] == [new.address]
 
 
 def test_a_server_reports_to_a_center_that_it_remembers(stored: Path) -> None:

@@ -21,7 +21,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 from fuzz.records import sample_records
 from launch.process import wait_until
@@ -46,8 +45,6 @@ FILES = {
     "state/places-*": CENTERS[1],
 }
 """What is there in the end, and an address that each has then."""
-ROUNDS_AT_S = (1_700_000_000, 1_700_003_600)
-"""The wall clock during two rounds. A client ignores a count from the future of its own clock."""
 
 
 class Foo:
@@ -141,24 +138,6 @@ def other_cluster(folder: Path) -> Iterator[CenterNode]:
         yield node
 
 
-def write_rounds(folder: Path) -> None:
-    """Let two clients in a row find another cluster, while the server of their map still runs."""
-
-    def stored() -> list[bytes]:
-        return [path.read_bytes() for path in folder.glob("state/rounds-*[0-9a-f]")]
-
-    with other_cluster(folder), RpcServer(SERVER) as server:
-        server.add_object(Foo())
-        for now_s in ROUNDS_AT_S:
-            with (
-                mock.patch("time.time_ns", return_value=now_s * 10**9),
-                RpcClient(CENTERS_TARGET, state_dir=str(folder / "state")) as client,
-            ):
-                before = stored()
-                assert client.call("Foo.add", 1, 2, timeout_s=30.0) == 3
-                wait_until(lambda before=before: stored() != before)
-
-
 def write_patches(folder: Path) -> None:
     """Leave the record of an open store, with every kind of patch."""
     with tempfile.TemporaryDirectory() as data_dir, Store(Path(data_dir), 1) as store:
@@ -215,7 +194,6 @@ if __name__ == "__main__":
     made = Path(sys.argv[1])
     made.mkdir()
     facts = write(made)
-    write_rounds(made)
     write_patches(made)
     write_steering(made)
     write_description(made)

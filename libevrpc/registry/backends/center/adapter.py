@@ -9,7 +9,7 @@ from math import inf
 from typing import assert_never
 
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.clock import monotonic_s, unix_s
+from libevrpc.clock import monotonic_s
 from libevrpc.cluster.centers import CenterList, Failed, Note, PersistRecord
 from libevrpc.cluster.clustermap import ClusterMap, KnownEndpoints, ServerState
 from libevrpc.cluster.mapcache import (
@@ -24,7 +24,6 @@ from libevrpc.cluster.mapcache import (
     may_replace,
     pull_answer,
 )
-from libevrpc.cluster.rounds import Rounds
 from libevrpc.config.client_settings import ClientSettings
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.gen import center_pb2
@@ -34,16 +33,15 @@ from libevrpc.registry.backends.center.call_reports import CallReports
 from libevrpc.registry.backends.center.link import AuthErrorText
 from libevrpc.registry.backends.center.thread import FLUSH_S, CenterThread, addresses_of, log
 from libevrpc.registry.base import list_services
-from libevrpc.registry.state_file import StateFile, state_folder
+from libevrpc.registry.state_file import StateFile, patience_of, state_folder
 from libevrpc.registry.targets import Target
 
 CLIENT_VNODES = 8
 """Virtual nodes of one client: its calls without a key go to the servers that own them."""
 _STORED_ONLY_S = 10.0
 """A client that has reached no center by then warns: its stored map would hide a wrong setting."""
-_HURRY_S, _CHECK_S = 0.1, 0.4
-"""A client that ends before its stored map is checked waits so long for the first center, and then
-so long for all of them."""
+_LAST_REPORT_S = 0.1
+"""How long a client that closes waits for the answer to its last report."""
 _CENTERS_NAMED_MAX = 5
 """Most centers that one error text names."""
 
@@ -64,7 +62,6 @@ class CenterResolver(CenterThread):
         centers = addresses_of(target)
         folder, identity = state_folder(settings.state_dir), _map_identity(target, service)
         self._file = StateFile(folder, "map", identity, may_replace)
-        self._rounds_file = None if folder is None else StateFile(folder, "rounds", identity)
         self._cache = MapCache(
             centers,
             random.Random(),
@@ -73,19 +70,12 @@ class CenterResolver(CenterThread):
                 pull_max_s=settings.pull_max_s,
                 pull_timeout_s=self.timeouts.answer_s,
                 long_poll=settings.long_poll,
+                patience_s=patience_of(settings),
             ),
             self._file.read(),
         )
         self._on_update: Callable[[EndpointSet], object] | None = None
-        stored = self._cache.map
-        if stored is not None and self._rounds_file and (record := self._rounds_file.read()):
-            self._cache.rounds = Rounds.decode(record, stored, monotonic_s(), unix_s())
-        self._stored_rounds = self._cache.rounds
-        self._checked = threading.Event()
-        """Set once the centers were asked about the stored map; at once without such a map."""
-        if stored is None:
-            self._checked.set()
-        self._guard = threading.Thread(target=self._delay_exit, name="libevrpc-exit", daemon=False)
+        self._has_file = self._cache.map is not None
         self._warn_s = monotonic_s() + _STORED_ONLY_S
         self._known = KnownEndpoints()
         self._others: tuple[str, ...] = ()
@@ -97,13 +87,9 @@ class CenterResolver(CenterThread):
         self._answered_pull: Pull | None = None
 
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
-        """See `Resolver.start`: a stored map is passed on at once."""
+        """See `Resolver.start`."""
         self._on_update = on_update
-        self._pass_on()
-        needs_check = not self._checked.is_set()
         self.begin()
-        if needs_check:
-            self._guard.start()
 
     @property
     def newest_map(self) -> ClusterMap | None:
@@ -127,26 +113,10 @@ class CenterResolver(CenterThread):
     def close(self) -> None:
         """See `Resolver.close`."""
         try:
-            self._wait_for_check()
             self._send_last_report()
         finally:
-            self._checked.set()
             self.end()
-        self._flush()
-        if self._guard.is_alive():
-            self._guard.join(FLUSH_S)
-
-    def _delay_exit(self) -> None:
-        """Keep a program alive that exits before the check without closing its client.
-
-        Python waits for this thread, also in a forked child of `multiprocessing`, which may skip
-        the functions of `atexit`.
-        """
-        while threading.main_thread().is_alive():
-            if self._checked.wait(_HURRY_S):
-                break
-        self._wait_for_check()
-        self._flush()
+        self._file.flush(FLUSH_S)
 
     def _can_wait(self) -> bool:
         """Return True if an answer can arrive while this thread waits."""
@@ -162,24 +132,13 @@ class CenterResolver(CenterThread):
             request = replace(pull, wait_s=0.0).request(self._client_id, self._service)
             request.digest = self._reports.report(monotonic_s(), is_last=True)
             answer = center_pb2.PullResponse
-            self.link.ask(pull.center, "Pull", request, answer, _HURRY_S, lambda *_: answered.set())
+            self.link.ask(
+                pull.center, "Pull", request, answer, _LAST_REPORT_S, lambda *_: answered.set()
+            )
 
         if pull is not None and self._reports.owes_report() and self._can_wait():
             self.post(lambda: send(pull))
-            answered.wait(_HURRY_S)
-
-    def _wait_for_check(self) -> None:
-        """Let the first round end, or a program that is quicker would keep a lost cluster's map."""
-        if not self._can_wait() or self._checked.wait(_HURRY_S):
-            return
-        self.post(lambda: self._do(self._cache.hurry(monotonic_s())))
-        if not self._checked.wait(_CHECK_S) and self._cache.round_may_count(monotonic_s()):
-            self._checked.wait(self.timeouts.answer_s)
-
-    def _flush(self) -> None:
-        self._file.flush(FLUSH_S)
-        if self._rounds_file is not None:
-            self._rounds_file.flush(FLUSH_S)
+            answered.wait(_LAST_REPORT_S)
 
     # -- on the thread ------------------------------------------------------------------
 
@@ -213,7 +172,7 @@ class CenterResolver(CenterThread):
                 case MapAdopted():
                     self._pass_on()
                 case PersistRecord(record):
-                    if self._cache.usable is not None:  # a mistyped service leaves no file
+                    if self._has_file or self._cache.usable:  # a mistyped service leaves no file
                         self._file.write_soon(record)
                 case DialServers(servers):
                     self._dial(servers)
@@ -222,11 +181,6 @@ class CenterResolver(CenterThread):
                 case _:
                     assert_never(action)
         cache = self._cache
-        if cache.rounds != self._stored_rounds and cache.map and self._rounds_file:
-            self._stored_rounds = cache.rounds
-            self._rounds_file.write_soon(cache.rounds.encode(cache.map, unix_s()))
-        if cache.checked:
-            self._checked.set()
         if not (cache.reached or cache.usable is None) and monotonic_s() >= self._warn_s:
             self._warn_s = inf
             error = self.error_state()
@@ -267,18 +221,18 @@ class CenterResolver(CenterThread):
         self.link.ask(pull.center, "Pull", request, center_pb2.PullResponse, timeout_s, take)
 
 
-def stored_services(target: Target, settings: ClientSettings) -> dict[str, str]:
-    """Return the services that have a stored map for `target`, each with the id of its cluster."""
-    folder, clusters = state_folder(settings.state_dir), {}
+def stored_services(target: Target, settings: ClientSettings) -> list[str]:
+    """Return the services that have a stored map for `target`."""
+    folder, services = state_folder(settings.state_dir), []
     for record in StateFile.read_all(folder, "map"):
-        stored = MapCache(addresses_of(target), random.Random(), record=record).usable
+        stored = MapCache(addresses_of(target), random.Random(), record=record).fallback
         if stored is None:
             continue
         for service in (name for table in stored.tables for name in table.services):
             # Only the file's name, a hash, shows which target a record belongs to.
             if StateFile(folder, "map", _map_identity(target, service)).read() == record:
-                clusters[service] = stored.cluster_id
-    return clusters
+                services.append(service)
+    return services
 
 
 def _map_identity(target: Target, service: str) -> str:

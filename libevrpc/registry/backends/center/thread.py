@@ -69,7 +69,7 @@ class CenterThread:
     def begin(self) -> None:
         """Start the thread. Once."""
         self.open_link = self.link = CenterLink(
-            self.on_lost, self._token, self._secure, self.timeouts
+            self._note_lost, self._token, self._secure, self.timeouts
         )
         self.thread.start()
 
@@ -115,6 +115,11 @@ class CenterThread:
             job()
         except Exception:
             log.exception("job failed thread=%s", self.thread.name)
+
+    def _note_lost(self, center: str) -> None:
+        """Handle the end of a connection. The address may lead to another cluster next time."""
+        self._compared.discard(center)
+        self.on_lost(center)
 
     def _compare_clusters(self) -> None:
         """Warn once if the target lists centers of two clusters. On the thread.
