@@ -30,15 +30,10 @@ def servers_at_centers(
 def names_at_centers(target: Target, service: str, given: argparse.Namespace) -> list[str]:
     """Return the full names among which to look for `service`.
 
-    A client uses its stored map while the centers are away, and for a time after they have formed
-    another cluster. The call may then succeed although they do not list the service.
+    While the centers are away, a client uses its stored map.
     """
     try:
         cluster = ask_map(target, given)
     except RpcError:
         return named(service, stored_services(target, client_settings(given))) or [service]
-    names = services_of(cluster)
-    if named(service, names):
-        return names
-    stored = stored_services(target, client_settings(given))
-    return [each for each in named(service, stored) if stored[each] != cluster.cluster_id] or names
+    return services_of(cluster)

@@ -1,4 +1,4 @@
-"""`libevrpc call` treats a stored map as a client that keeps running does."""
+"""`libevrpc call` uses a stored map only while no center has one."""
 
 import queue
 
@@ -39,11 +39,14 @@ def stored(run, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["Stock.who", "shop.Stock/who"])
-def test_a_service_that_a_new_cluster_lacks_is_called(run, stored, method):
+def test_a_service_is_called_without_centers_but_not_if_another_cluster_lacks_it(
+    run, stored, method
+):
     center, target, old = stored
-    for center.map in (None, map_of(1, 1, cluster="d"), map_of(1, 2, old.address, cluster="d")):
-        assert run("call", target, method).json == "old"
-    assert run("call", target, "Stokc.who").err.endswith("known services: x.Y")
+    center.map, center.ready = None, False
+    assert run("call", target, method).json == "old"
+    center.map, center.ready = map_of(1, 2, old.address, cluster="d"), True
+    assert run("call", target, method).err.endswith("known services: x.Y")
 
 
 def test_a_service_that_has_left_its_cluster_is_not_called(run, stored):
@@ -56,8 +59,9 @@ def test_the_map_of_another_target_and_damaged_files_are_ignored(run, stored, tm
     center, target, old = stored
     (tmp_path / "libevrpc/map-1").write_text("damaged")
     (tmp_path / "libevrpc/map-2").mkdir()
-    center.map = map_of(1, 1, old.address, cluster="d")
-    assert "service Stock is not in" in run("call", f"{target},{old.address}", "Stock.who").err
+    center.map, center.ready = None, False
+    failed = run("call", f"{target},{old.address}", "Stock.who", "--timeout", "0.3")
+    assert "the servers of service Stock " in failed.err
 
 
 @pytest.mark.slow
@@ -66,8 +70,9 @@ def test_an_old_address_with_another_service_shows_the_cause(run, stored):
     address = old.address
     old.stop()
     with serve("other", "Orders", address), serve("new") as new:
-        center.map = map_of(1, 1, new.address, cluster="d", service="shop.Stock")
+        center.map, center.ready = None, False
         failed = run("call", target, "Stock.who", "--timeout", "2")
-        assert "it belongs to another cluster" in failed.err
-        center.map = map_of(1, 2, new.address, service="shop.Stock")
+        assert "it has no map yet" in failed.err
+        center.map = map_of(1, 1, new.address, cluster="d", service="shop.Stock")
+        center.ready = True
         assert run("call", target, "Stock.who").json == "new"
