@@ -334,7 +334,7 @@ def epoch_promised_twice(before):
     return lambda self, sender, incarnation, asked: asked.epoch >= self.persistent.promised_epoch
 
 
-@planted(384, "I2", "followers store maps of any epoch", MessageHandler, "_on_put")
+@planted(614, "I2", "followers store maps of any epoch", MessageHandler, "_on_put")
 def older_epoch_acknowledged(before):
     def _on_put(self, sender, put):
         persistent, stamp = self._role.persistent, put.map.stamp
@@ -600,7 +600,7 @@ def ballots_not_repeated(before):
     return lambda self, now_s: False
 
 
-@planted(2, "L3", "no center joins a leader that others follow", Election, "established")
+@planted(10, "L3", "no center joins a leader that others follow", Election, "established")
 def established_leader_ignored(before):
     return lambda self: None
 
@@ -616,7 +616,7 @@ def leader_steps_down_for_any_vote(before):
     return _on_proposal
 
 
-@planted(17, "I7", "messages of centers with another list count", MessageHandler, "_reject_list")
+@planted(31, "I7", "messages of centers with another list count", MessageHandler, "_reject_list")
 def other_lists_count(before):
     return lambda self, sender, digest, now_s: None
 
@@ -740,7 +740,7 @@ def client_misses_a_change(before):
     return lambda old, new: sorted(before(old, new))[:1]
 
 
-@planted(395, "I14", "a skipped version counts as unchanged", changes.Changes, "is_unchanged")
+@planted(1016, "I14", "a skipped version counts as unchanged", changes.Changes, "is_unchanged")
 def skipped_version_trusted(is_unchanged):
     return lambda self, *given: is_unchanged(replace(self, served=-1), *given)
 
