@@ -6,6 +6,8 @@ Clients refuse a map with another column, but ignore a tag that they do not know
 import re
 from collections.abc import Iterable
 
+from libevrpc.net.addresses import IDENTITY
+
 LIMIT = "evrpc-limit="
 """Precedes the most calls that one client may have in flight at the server."""
 SHARE = "evrpc-share="
@@ -19,7 +21,7 @@ CLAIM, GRANT = "evrpc-claim=", "evrpc-grant="
 """Precede a server's claim for a service with a declared key, and the leader's answer to it; see
 `libevrpc/cluster/ownership.py`."""
 
-_RESERVED = (LIMIT, SHARE, FIXED_WEIGHT, NOT_READY, CLAIM, GRANT)
+_RESERVED = (LIMIT, SHARE, FIXED_WEIGHT, NOT_READY, IDENTITY, CLAIM, GRANT)
 _PERCENT = re.compile(r"[0-9]{1,3}(\.[0-9]{1,9})?")
 
 

@@ -24,6 +24,9 @@ LIMIT_MAX = 1_000_000
 UNIX_PREFIX = "unix://"
 SERVER_NAME = "server.libevrpc.internal"
 """The name in the certificate of every server from `libevrpc keygen`."""
+IDENTITY = "evrpc-identity="
+"""Begins the tag with the name that tells such a server from those of other services. The server
+announces it, so it is as trustworthy as the address beside it."""
 TRANSPORTS = ("tcp", "http", "unix")
 """Prefixes of TinyRPC's addresses, before an @."""
 
@@ -50,6 +53,11 @@ def certifies_any(auth_context: Mapping[str, list[bytes]], hosts: Iterable[str])
             return host.lower().removesuffix(".") in names
 
     return any(map(is_named, hosts))
+
+
+def identity_in(tags: Iterable[str]) -> str:
+    """Return the identity that a server has announced; empty if there is none."""
+    return next((tag.removeprefix(IDENTITY) for tag in tags if tag.startswith(IDENTITY)), "")
 
 
 def host_of(address: str) -> str:

@@ -1,13 +1,16 @@
-"""Read when certificates end. `ssl` shows the dates of a peer's certificate, but not of our own."""
+"""Read the periods and names of our own certificates. `ssl` shows only those of a peer's."""
 
 import binascii
 import contextlib
 import os
 import re
 import ssl
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
+
+from libevrpc.net.addresses import SERVER_NAME, is_host_name
 
 # RFC 7468, 2 and 5.1. OpenSSL also takes a byte order mark and its own label TRUSTED CERTIFICATE.
 _PEM_BLOCK = re.compile(
@@ -15,6 +18,10 @@ _PEM_BLOCK = re.compile(
 )
 _TIME = re.compile(rb"(\d{4})(\d\d)(\d\d)(\d\d)(\d\d)(\d\d)Z")
 _VERSION_TAG = 0xA0
+_EXTENSIONS_TAG = 0xA3
+_DNS_NAME_TAG = 0x82
+_ALTERNATIVE_NAMES_ID = b"\x55\x1d\x11"
+"""The object identifier 2.5.29.17."""
 _UTC_TIME_TAG = 0x17
 _LONG_FORM = 0x80
 
@@ -40,6 +47,7 @@ class _Certificate(NamedTuple):
     issuer: bytes
     validity: Validity
     subject: bytes
+    later_fields: bytes
 
 
 def chain_of_pem(text: bytes) -> Chain:
@@ -66,6 +74,25 @@ def chain_of_file(path: str, ca_path: str = "") -> Chain:
     authority = Authority(*last.validity)
     authority.path = ca_path
     return (*chain, authority)
+
+
+def identity_of_file(path: str) -> str:
+    """Return the first other host name of a certificate with SERVER_NAME, or "". Never raises."""
+    names: list[str] = []
+    with contextlib.suppress(ValueError, LookupError):
+        names += _host_names(_certificates(_read(path))[0])
+    others = (each for each in names if each != SERVER_NAME and is_host_name(each))
+    return next(others, "") if SERVER_NAME in names else ""
+
+
+def _host_names(certificate: _Certificate) -> Iterator[str]:
+    """Yield the host names among the alternative names (RFC 5280, 4.1 and 4.2.1.6)."""
+    _, extensions, _ = _split(dict(_values(certificate.later_fields))[_EXTENSIONS_TAG])
+    for _, extension in _values(extensions):
+        (_, kind), *_, (_, value) = _values(extension)
+        if kind == _ALTERNATIVE_NAMES_ID:
+            names = _values(_split(value)[1])
+            yield from (name.decode("ascii") for tag, name in names if tag == _DNS_NAME_TAG)
 
 
 def _read(path: str) -> bytes:
@@ -133,11 +160,18 @@ def _parsed(certificate: bytes) -> _Certificate:
     for _ in range(has_version + 3):  # then the serial number, the algorithm and the issuer
         _, issuer, fields = _split(fields)
     _, times, fields = _split(fields)
-    _, subject, _ = _split(fields)
+    _, subject, fields = _split(fields)
     start_tag, start, times = _split(times)
     end_tag, end, _ = _split(times)
     validity = Validity(_seconds(start_tag, start), _seconds(end_tag, end))
-    return _Certificate(issuer, validity, subject)
+    return _Certificate(issuer, validity, subject, fields)
+
+
+def _values(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the tag and contents of each value."""
+    while data:
+        tag, contents, data = _split(data)
+        yield tag, contents
 
 
 def _split(data: bytes) -> tuple[int, bytes, bytes]:

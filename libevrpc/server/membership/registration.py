@@ -12,7 +12,7 @@ from libevrpc.cluster.usage import LastMinute
 from libevrpc.config.rules import spelled_tags
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.errors import ConfigError
-from libevrpc.net.addresses import Endpoint, parse_endpoint
+from libevrpc.net.addresses import IDENTITY, Endpoint, parse_endpoint
 from libevrpc.net.resolver import resolve
 from libevrpc.registry.announcement import Announcement, LoadSample, SlotOwner
 from libevrpc.registry.base import Registrar, open_registrar
@@ -95,6 +95,11 @@ class Registration:
         self._registrars = [open_registrar(each, settings) for each in targets]
         self._statistics = statistics
         self._tags: tuple[str, ...] = ()
+        self._identity = ""
+        if statistics and settings.tls_cert_file:  # Another program has its own certificate.
+            from libevrpc.net.certificates import identity_of_file  # loads OpenSSL
+
+            self._identity = identity_of_file(settings.tls_cert_file)
         digest = cache(new_digests)  # Each failure is counted once, so all clusters share one.
         digests = [digest() if each.scheme == "center" else LastMinute for each in targets]
         self._samples: list[Callable[[], LoadSample]] = [
@@ -147,6 +152,7 @@ class Registration:
         self._tags = settings.tags
         weight = settings.weight
         tags = settings.tags + (FIXED_WEIGHT,) * (not settings.adapt_weight)
+        tags += (IDENTITY + self._identity,) * bool(self._identity)
         if settings.share_percent:
             # Keys follow the weight. This one gives the share beside one server like this one.
             # The leader of the centers knows the other servers, and corrects it.
