@@ -9,6 +9,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import dataclass
 from urllib.parse import parse_qsl, quote, urlencode
 
 from center.serving.served_snapshot import ServedSnapshot
@@ -16,7 +17,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.center_settings import CenterSettings
 from libevrpc.config.client_settings import ClientSettings
 from libevrpc.errors import ConfigError
-from libevrpc.net.addresses import SERVER_NAME, parse_endpoint
+from libevrpc.net.addresses import SERVER_NAME, identity_in, parse_endpoint
 from libevrpc.net.tls import client_context
 from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.http.frame import PAGE_HEADERS
@@ -45,6 +46,21 @@ def relayed_link(link: str) -> str:
     return f"server?{urlencode({'address': address, 'page': page}, safe=':')}" * (page in _PAGES)
 
 
+@dataclass(frozen=True, slots=True)
+class _ServerTls:
+    """The TLS of an `HttpClient` whose server must have `name` in its certificate."""
+
+    files: ClientSettings
+    name: str
+
+    def wrap(self, sock: socket.socket, host: str) -> ssl.SSLSocket:
+        """Secure a connection. The files are read anew, as they may be renewed."""
+        with sock:  # `wrap_socket` detaches it, so this closes it only after a failure.
+            return client_context(self.files).wrap_socket(
+                sock, server_hostname=self.name, do_handshake_on_connect=False
+            )
+
+
 class Relay:
     """See the module. Thread-safe."""
 
@@ -57,7 +73,8 @@ class Relay:
         """Return the server's page that the query names. Blocks."""
         query = dict(parse_qsl(request.head.query))
         address, page = query.get("address", ""), query.get("page", "")
-        if page not in _PAGES or "/" in address or not self._snapshot().has_server(address):
+        snapshot = self._snapshot()
+        if page not in _PAGES or "/" in address or not snapshot.has_server(address):
             usage = "/server?address=HOST:PORT&page=rpcz, or page=status"
             return HttpReply.text(404, f"no such server or page; /cluster lists them: {usage}\n")
         wanted = filter_of(request)
@@ -67,29 +84,25 @@ class Relay:
         if not request._certified_names_:
             return direct
         kind = _JSON if _JSON in request.head.headers.get("accept", "").lower() else _TEXT
+        identity = identity_in(snapshot.tags_of(address))
+        tls = _ServerTls(self._files, identity or SERVER_NAME)
         try:
-            body = self._fetch(address, path, kind, request._certified_names_)
+            body = _fetch(address, tls, path, kind, request._certified_names_)
         except (HttpError, ConfigError) as error:
-            if getattr(error.__context__, "verify_code", 0) == _WRONG_NAME:
+            if not identity and getattr(error.__context__, "verify_code", 0) == _WRONG_NAME:
                 return direct  # A certificate from another authority names the server's host.
             text = f"this center cannot read https://{address}/{page}: {one_line(str(error))}\n"
             return HttpReply.text(502, text)
         return HttpReply(200, body, (("Content-Type", kind), *PAGE_HEADERS))
 
-    def wrap(self, sock: socket.socket, host: str) -> ssl.SSLSocket:
-        """Secure a connection of `HttpClient`. The files are read anew, as they may be renewed."""
-        with sock:  # `wrap_socket` detaches it, so this closes it only after a failure.
-            return client_context(self._files).wrap_socket(
-                sock, server_hostname=SERVER_NAME, do_handshake_on_connect=False
-            )
 
-    def _fetch(self, address: str, path: str, kind: str, names: tuple[str, ...]) -> bytes:
-        """Return a page. It sends no token, which would count for the reader."""
-        headers = {"Accept": kind, READER_HEADER: " ".join(map(quote, names))}
-        by_s = monotonic_s() + TIMEOUT_S
-        with closing(HttpClient(parse_endpoint(address), LIMITS, TIMEOUT_S, self)) as client:
-            answer = client.ask(Request("GET", path, headers), by_s, Interrupter())
-        if answer.status != 200:
-            hints = {401: "; it needs a token, so open it directly", 404: "; see monitor_pages"}
-            raise HttpError(f"answers with status {answer.status}{hints.get(answer.status, '')}")
-        return answer.body
+def _fetch(address: str, tls: _ServerTls, path: str, kind: str, names: tuple[str, ...]) -> bytes:
+    """Return a page. It sends no token, which would count for the reader."""
+    headers = {"Accept": kind, READER_HEADER: " ".join(map(quote, names))}
+    by_s = monotonic_s() + TIMEOUT_S
+    with closing(HttpClient(parse_endpoint(address), LIMITS, TIMEOUT_S, tls)) as client:
+        answer = client.ask(Request("GET", path, headers), by_s, Interrupter())
+    if answer.status != 200:
+        hints = {401: "; it needs a token, so open it directly", 404: "; see monitor_pages"}
+        raise HttpError(f"answers with status {answer.status}{hints.get(answer.status, '')}")
+    return answer.body

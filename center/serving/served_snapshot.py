@@ -153,6 +153,11 @@ class ServedSnapshot:
         """Return whether the map has the server at `address`."""
         return self.map is not None and address in self.map.rows
 
+    def tags_of(self, address: str) -> tuple[str, ...]:
+        """Return the tags of the server at `address`; none if the map lacks it."""
+        row = self.map and self.map.rows.get(address)
+        return row.tags if row else ()
+
     def offers(self, service: str) -> bool:
         """Return whether the map has a server of `service`."""
         return self.map is not None and service in self.map.tables

@@ -21,7 +21,7 @@ from libevrpc.client.not_served import Refusals
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import Lock, replaceable
-from libevrpc.net.addresses import Endpoint, sibling_of
+from libevrpc.net.addresses import Endpoint, identity_in, sibling_of
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
@@ -48,6 +48,13 @@ def _do_nothing() -> None:
 def _log_balancer_error(balancer: str, exc: Exception) -> None:
     text = "balancer %s raised in refreshed: the servers are called all the same"
     log.error(text, balancer, exc_info=exc)
+
+
+def _is_same_server(listed: Endpoint | None, dialled: Endpoint) -> bool:
+    """Return whether the channel of `dialled` fits the present entry of its address."""
+    if listed is None or listed.transport != dialled.transport:
+        return False
+    return listed.tags == dialled.tags or identity_in(listed.tags) == identity_in(dialled.tags)
 
 
 def _after_ping(channel: Channel, then: Callable[[], object]) -> None:
@@ -219,11 +226,11 @@ class Router(RouterCore):
             self._has_slots = endpoints.slots is not None
             self._cached = endpoints.remembered
             self._unusable = endpoints.unusable
-            present = {each.address: each.transport for each in endpoints.endpoints}
+            present = {each.address: each for each in endpoints.endpoints}
             retired = [
                 self._channels.pop(address)
                 for address, channel in list(self._channels.items())
-                if present.get(address) != channel.endpoint.transport
+                if not _is_same_server(present.get(address), channel.endpoint)
             ]
             self._retired = [each for each in self._retired if not each.ended] + retired
             self._hangs.keep_only(self._channels)

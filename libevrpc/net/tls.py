@@ -20,7 +20,7 @@ from libevrpc.config.credentials import Reloading
 from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated
-from libevrpc.net.addresses import Endpoint, host_of
+from libevrpc.net.addresses import SERVER_NAME, Endpoint, host_of, identity_in
 from libevrpc.net.certificates import Chain, chain_of_context, chain_of_file, handshake_in_memory
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.expiry import ExpiryWatch, expiry_metrics, warn_of_expiry
@@ -442,6 +442,14 @@ class ClientTls:
         except (OSError, ValueError) as exc:
             sock.close()
             raise _error(exc if isinstance(exc, OSError) else ssl.SSLError(0, str(exc))) from None
+        # All servers from `keygen` pass the check above. Other certificates, such as a proxy's, do
+        # not follow that scheme.
+        if identity := identity_in(endpoint.tags):
+            names = secured.peer_names()
+            if SERVER_NAME in names and identity not in names:
+                secured.close()
+                text = f"the server has the identity {names[0]}, but {identity} has registered here"
+                raise OSError(Errno.TLS, f"TLS: {one_line(text)}")
         return secured
 
 

@@ -307,7 +307,7 @@ def test_a_frozen_server_delays_no_other_page(site, monkeypatch):
         free.wait(2 * WAIT_S)
         return b"{}"
 
-    monkeypatch.setattr(relay.Relay, "_fetch", fetch)
+    monkeypatch.setattr(relay, "_fetch", fetch)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(site.relayed, "ops", server)
         try:
@@ -326,7 +326,7 @@ def test_a_silent_or_foreign_server_is_a_502(site, monkeypatch):
     keygen("identity other/stock --serves Stock")
     files = {"tls_ca_file": "ca.pem", "tls_cert_file": "tls.pem", "tls_key_file": "tls.key"}
     settings = CenterSettings(**{name: f"keys/center-1/{each}" for name, each in files.items()})
-    center = relay.Relay(settings, lambda: SimpleNamespace(has_server=bool))
+    center = relay.Relay(settings, lambda: SimpleNamespace(has_server=bool, tags_of=lambda _: ()))
 
     def read(address):
         head = SimpleNamespace(query=f"address={address}&page=rpcz", headers={})
@@ -338,3 +338,15 @@ def test_a_silent_or_foreign_server_is_a_502(site, monkeypatch):
         assert "no answer in time" in read(f"{HOST}:{silent.getsockname()[1]}")
     with RpcServer(f"{HOST}:0", config="other/stock/libevrpc.ini", registry="") as foreign:
         assert "certificate verify failed" in read(foreign.address)
+
+
+def test_the_page_of_another_identity_at_a_server_s_address_is_not_shown(site):
+    keygen("identity keys/orders --serves Orders")
+    site.start_center()
+    with RpcServer(f"{HOST}:0", config="keys/orders/libevrpc.ini", drain_s=0, registry="") as other:
+        stock = RpcServer(f"{HOST}:0", config="keys/stock/libevrpc.ini", advertise=other.address)
+        stock.add_object(Stock())
+        site.stack.enter_context(stock)
+        wait_until(lambda: other.address in get("ops", site.center, "/targets").text)
+        reply = site.relayed("ops", other)
+    assert (reply.status, "not valid for 'stock'" in reply.text) == (502, True), reply.text

@@ -6,7 +6,7 @@ them only from a peer whose certificate has all names of its own.
 """
 
 import math
-from collections.abc import Callable, Collection, Sized
+from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any
@@ -22,7 +22,7 @@ from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode
 from libevrpc.native import Lock
-from libevrpc.net.addresses import parse_endpoint
+from libevrpc.net.addresses import identity_in, parse_endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.net.dialer import DialOptions
 from libevrpc.protocols.engine import NOT_SERVED_MARK, ObjectShape, RequestExtras
@@ -105,6 +105,7 @@ class Forwarder:
         self._times = DialOptions(_DIAL_S, _DIAL_S, secure=secure)
         self._lock = Lock()
         self._channels: dict[str, Channel] = {}
+        self._tags: Mapping[str, tuple[str, ...]] = {}
         self._retired: list[Channel] = []
         self._loop = acquire_loop()
         self._is_closed = False
@@ -172,7 +173,8 @@ class Forwarder:
                 raise RpcError(StatusCode.UNAVAILABLE, "the server has stopped")
             channel = self._channels.get(address)
             if channel is None:
-                channel = Channel(parse_endpoint(address), self._loop, self._options, self._times)
+                endpoint = replace(parse_endpoint(address), tags=self._tags.get(address, ()))
+                channel = Channel(endpoint, self._loop, self._options, self._times)
                 self._channels[address] = channel
         return channel.connection()
 
@@ -232,10 +234,16 @@ class Forwarder:
         else:
             call.owner.finish(call, call.outcome_of(result, controller, callee))
 
-    def keep_only(self, addresses: Collection[str]) -> None:
-        """Let the connections to all other servers end with their last call."""
+    def keep_only(self, servers: Mapping[str, tuple[str, ...]]) -> None:
+        """Take the servers' tags by address. Connections to others end with their last call."""
         with self._lock:
-            gone = [self._channels.pop(each) for each in self._channels.keys() - addresses]
+            self._tags = servers
+            gone = [
+                self._channels.pop(address)
+                for address, channel in list(self._channels.items())
+                if address not in servers
+                or identity_in(servers[address]) != identity_in(channel.endpoint.tags)
+            ]
             self._retired = [each for each in self._retired if not each.ended] + gone
         for channel in gone:
             channel.retire()

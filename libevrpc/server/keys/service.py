@@ -112,8 +112,9 @@ class KeyedService:
         assert owner is not None
         assert forwarder is not None
         undeclared = owner.undeclared
+        # First, since a call may be forwarded to a new server as soon as that has a slot.
+        forwarder.keep_only({row.address: row.tags for row in part.servers})
         self._step(lambda owner: owner.take(part))
-        forwarder.keep_only({row.address for row in part.servers})
         if new := sorted({*owner.undeclared}.difference(undeclared)):
             text = "%s: %s does not declare its key, so calls that arrive there miss their owner"
             log.warning(text, self.name, new[0])
