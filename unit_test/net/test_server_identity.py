@@ -141,8 +141,8 @@ def test_a_server_announces_its_identity(tmp_path, files):
 
 @pytest.mark.slow
 def test_no_call_is_forwarded_to_another_identity_on_a_shared_host(stack, files, tmp_path):
-    posing, stock = Counter(Store()), files("stock", SERVER_NAME, "127.0.0.1")
-    address = serve(stack, posing, **files("orders", SERVER_NAME, "127.0.0.1"))
+    stock = files("stock", SERVER_NAME, "127.0.0.1")
+    address = serve(stack, Counter(Store()), **files("orders", SERVER_NAME, "127.0.0.1"))
     with Fleet(tmp_path) as fleet:
         first = fleet.serve(Counter(Store()), **stock)
         fleet.serve(Counter(Store()), advertise=address, **stock)
@@ -151,5 +151,5 @@ def test_no_call_is_forwarded_to_another_identity_on_a_shared_host(stack, files,
         def call_all():
             return not all(map(counter.where, KEYS))
 
-        with pytest.raises(RpcError, match="identity orders"):
+        with pytest.raises(RpcError, match="its owner takes no calls"):
             wait_until(call_all)
