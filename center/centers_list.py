@@ -8,13 +8,14 @@ keys. `#` starts a comment; an IPv6 host is in brackets. The order of the lines 
 
 import hashlib
 import ipaddress
-import logging
+import os
 import re
+import stat
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from libevrpc.config.textfile import read_text
+from libevrpc.config.textfile import cannot_read, decode_text, read_text
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import is_host_name
 from libevrpc.observe.oneline import counted
@@ -29,8 +30,6 @@ __all__ = [
     "parse_centers_list",
     "read_centers_list",
 ]
-
-log = logging.getLogger(__name__)
 
 ID_MAX = 65535
 """Largest id of a center. The smallest is 1: in a status, 0 means no center."""
@@ -157,8 +156,6 @@ class CentersList:
 
     def warnings(self) -> Iterator[str]:
         """Yield a warning for each property of the list that is valid but may be unintended."""
-        if Path(self.path) == DEFAULT_PATHS[-1]:
-            yield f"{self.path}: every user of this machine may write there; use --centers-list"
         count = len(self.centers)
         if count == 2:
             yield (
@@ -181,16 +178,11 @@ class CentersList:
 def default_path() -> Path:
     """Return `./centers_list` if it exists, and otherwise `/tmp/centers_list`.
 
-    Any user can create the second file, so a warning is logged if neither this user nor root owns
-    it.
-
     Raises:
         ConfigError: neither file exists.
     """
     for path in DEFAULT_PATHS:
         if path.exists():
-            if path == DEFAULT_PATHS[-1] and path.lstat().st_uid not in (0, system.user_id()):
-                log.warning("%s belongs to another user; name a list with --centers-list", path)
             return path
     tried = " nor ".join(str(path) for path in DEFAULT_PATHS)
     raise ConfigError(f"no centers list: neither {tried} exists; name one with --centers-list")
@@ -200,9 +192,34 @@ def read_centers_list(path: str | Path) -> CentersList:
     """Read the list at `path`.
 
     Raises:
-        ConfigError: it cannot be read, or a line is invalid.
+        ConfigError: it cannot be read, a line is invalid, or it is `/tmp/centers_list` and another
+            user could have written it.
     """
-    return parse_centers_list(read_text(path), str(path))
+    shared, given = DEFAULT_PATHS[-1], Path(path)
+    is_shared = given.name == shared.name and given.parent.resolve() == shared.parent.resolve()
+    return parse_centers_list(_read_own(path) if is_shared else read_text(path), str(path))
+
+
+def _read_own(path: str | Path) -> str:
+    """Read a file in a folder where every user may create one."""
+
+    def require_own(found: os.stat_result) -> None:
+        # Another user can make a link to a file of ours that was never meant as the list.
+        is_plain = stat.S_ISREG(found.st_mode) and found.st_nlink == 1
+        is_open = found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+        if not is_plain or is_open or found.st_uid not in (0, system.user_id()):
+            raise ConfigError(
+                f"{path}: another user could have written it; it must be no link, belong to you or"
+                " root, and have the mode 0644 or less. Or name another file with --centers-list"
+            )
+
+    try:
+        require_own(os.lstat(path))  # `open` follows a link, and blocks at a named pipe.
+        with open(path, "rb") as file:
+            require_own(os.fstat(file.fileno()))
+            return decode_text(file.read(), str(path))
+    except OSError as exc:
+        raise ConfigError(f"{path}: {cannot_read(path, exc)}") from exc
 
 
 def parse_centers_list(text: str, path: str) -> CentersList:

@@ -29,7 +29,7 @@ class CenterSettings(Settings):
     )
     token_file: str = rules.token_file("required from servers and clients")
     register: tuple[str, ...] = rules.setting(
-        (),
+        rules.UNSET,
         "rules that name the identities that may register and withdraw the servers of a service,"
         " as in `Stock=stock, *=ops`. Once there is a rule, identities that no rule names are"
         " read-only",

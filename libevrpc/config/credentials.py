@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.quotes import has_quoted_name
-from libevrpc.config.textfile import cannot_read, decode_text
+from libevrpc.config.textfile import cannot_read, decode_text, salvage_text
 from libevrpc.errors import ConfigError
 from libevrpc.system import system
 
@@ -48,6 +48,8 @@ _NAME = re.compile(r"#\s*name\s*[:=]\s*(\S.*)", re.IGNORECASE)
 """Names the token on the next line. A comment, since a token may have any form."""
 _READ_AGAIN_S = 0.25
 """After a failure, which may pass without a change of the file, as a lack of descriptors does."""
+REWRITE_S = 1.0
+"""How long a token file may be unusable before it revokes tokens: it may be being rewritten."""
 
 
 def read_secrets(path: str | Path, what: str, *, comments: bool = False) -> list[str]:
@@ -123,13 +125,13 @@ class Tokens:
     __slots__ = ("_compare", "_digests", "_firsts", "_names", "_sha256", "shown")
 
     def __init__(self, tokens: list[bytes], names: Sequence[str] = ()) -> None:
-        """Take at least one token, and the name of each."""
+        """Take the tokens, and the name of each."""
         from hashlib import sha256  # loads OpenSSL, 4 MB, which a program without tokens saves
         from hmac import compare_digest
 
         self._sha256 = sha256
         self._compare: Callable[[bytes, bytes], bool] = compare_digest
-        self.shown = tokens[0]
+        self.shown = tokens[0] if tokens else b""
         self._digests = [sha256(each).digest() for each in tokens]
         self._names = dict(zip(self._digests, names, strict=False))
         self._firsts = set({self._names.get(each): each for each in self._digests[::-1]}.values())
@@ -152,8 +154,19 @@ class Tokens:
         """Return True if a token is accepted, and no other one of its name stands before it."""
         return self._sha256(shown).digest() in self._firsts
 
+    def still_in(self, path: str) -> Tokens:
+        """Return those of these tokens that an unusable file still has, under the same name."""
+        lines = ["", *map(str.strip, salvage_text(path, FILE_BYTES_MAX).splitlines())]
+        named = {line.encode(): _name_in(above) for above, line in pairwise(lines)}
+        kept = {token: name for token, name in named.items() if self.name_of(token) == name}
+        return self if len(kept) == len(self._names) else Tokens([*kept], [*kept.values()])
+
     def __repr__(self) -> str:
         return f"Tokens({len(self._digests)})"
+
+
+def _name_in(line: str) -> str:
+    return named[1] if (named := _NAME.fullmatch(line)) else ""
 
 
 def read_tokens(path: str) -> Tokens | None:
@@ -167,13 +180,13 @@ def read_tokens(path: str) -> Tokens | None:
     tokens, names = [], []
     lines = read_secrets(path, "token_file", comments=True)
     for number, (above, line) in enumerate(pairwise(["", *lines, ""])):
-        named = _NAME.fullmatch(above)
+        name = _name_in(above)
         if line and not line.startswith("#"):
             tokens.append(line)
-            names.append(named[1] if named else "")
-            if has_quoted_name(names[-1]):
+            names.append(name)
+            if has_quoted_name(name):
                 log.warning("%s:%d: this name has quotes, so no rule matches it", path, number)
-        elif named:  # it may be left from a revoked token, so it must not name a later one
+        elif name:  # it may be left from a revoked token, so it must not name a later one
             log.warning("%s:%d: this name is ignored: no token is on the next line", path, number)
     for token in tokens:
         if token.endswith(NOTES["token_file"]):
@@ -191,30 +204,39 @@ class Reloading[T]:
     """Returns, when called, what `read` makes of some files. Thread-safe.
 
     It reads them again after a change, so a new secret needs no restart. While they are invalid,
-    the last valid value stays in use.
+    the last valid value stays in use; after `REWRITE_S`, only what `narrow` leaves of it.
 
     Raises:
         ConfigError: `read` does, the first time.
     """
 
-    def __init__(self, what: str, paths: Iterable[str], read: Callable[[], T]) -> None:
-        self._what, self._read = what, read
+    def __init__(
+        self,
+        what: str,
+        paths: Iterable[str],
+        read: Callable[[], T],
+        narrow: Callable[[T], T] = lambda value: value,
+    ) -> None:
+        self._what, self._read, self._narrow = what, read, narrow
         self._paths = list(filter(None, paths))
         # The state is taken first, so that a change during the read is noticed. Both are stored
         # together, so that a slower thread cannot leave an old value beside a new state.
         self._latest = list(map(file_state, self._paths)), read()
-        self._again_s = math.inf
+        self._again_s = self._failed_s = math.inf
 
     def __call__(self) -> T:
         """Return the newest valid value."""
         state, (seen, value) = list(map(file_state, self._paths)), self._latest
         if state != seen or monotonic_s() >= self._again_s:
             try:
-                value, self._again_s = self._read(), math.inf
+                value, self._again_s, self._failed_s = self._read(), math.inf, math.inf
             except ConfigError as exc:
-                self._again_s = monotonic_s() + _READ_AGAIN_S
+                now_s = monotonic_s()
+                self._again_s, self._failed_s = now_s + _READ_AGAIN_S, min(self._failed_s, now_s)
                 if state != seen:
                     log.warning("the previous %s stays in use: %s", self._what, exc)
+                if now_s >= self._failed_s + REWRITE_S:
+                    value = self._narrow(value)
             self._latest = state, value
         return value
 

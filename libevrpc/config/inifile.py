@@ -5,6 +5,7 @@ import re
 import sys
 from pathlib import Path
 
+from libevrpc.config.quotes import plain_value
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
 
@@ -24,6 +25,17 @@ def read_ini(path: str | Path) -> Sections:
     """
     sys.audit(READ_EVENT, path)
     return parse_ini(read_text(path), str(path))
+
+
+def salvage_list(text: str, section: str, key: str) -> list[str]:
+    """Return the items of a list in a text that `parse_ini` may refuse; the last line counts."""
+    current, value = "", ""
+    for line in map(str.strip, text.splitlines()):
+        if header := _HEADER.match(line):
+            current = header["header"].lower()
+        elif current == section and (found := re.fullmatch(rf"(?i){key}\s*[=:](.*)", line)):
+            value = found[1]
+    return [each.strip(" \t\"'") for each in plain_value(value).split(",")]
 
 
 def parse_ini(text: str, path: str) -> Sections:

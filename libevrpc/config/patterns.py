@@ -1,5 +1,6 @@
 """Read and match rules of the form ``pattern=value``, which servers and centers share."""
 
+import contextlib
 import re
 from collections.abc import Iterable
 
@@ -48,6 +49,25 @@ def read_rules(name: str, items: Iterable[str], example: str) -> dict[str, str]:
         if names_callers:
             _check_access_rule(name, pattern, rules[pattern])
     return rules
+
+
+def common_rules(name: str, old: Iterable[str], new: Iterable[str]) -> tuple[str, ...]:
+    """Return rules for the callers whom both the `old` and the valid `new` access rules admit."""
+    one, other = read_rules(name, old, ""), dict[str, str]()
+    for rule in new:
+        with contextlib.suppress(ConfigError):
+            other |= read_rules(name, [rule], "")
+    common = []
+    for pattern in one | other:
+        service, _, last = pattern.rpartition(".")  # The last word is a method or a service.
+        wider = pattern, *patterns_of(service, last)[:-1], last, ANY
+        first, second = (
+            set(next((rules[each] for each in wider if each in rules), "").split())
+            for rules in (one, other)
+        )
+        names = second if ANY in first else first if ANY in second else first & second
+        common.append(f"{pattern}={' '.join(sorted(names))}")
+    return tuple(common)
 
 
 def _check_access_rule(name: str, pattern: str, callers: str) -> None:

@@ -1,19 +1,23 @@
 """`RuleFile`: takes changed access rules from the ini file of a running server or center."""
 
+import contextlib
 import dataclasses
 import logging
 import mmap
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from libevrpc.config.base import Settings
 from libevrpc.config.credentials import file_state
-from libevrpc.config.inifile import parse_ini
+from libevrpc.config.inifile import parse_ini, salvage_list
 from libevrpc.config.loading import FILE_PLACE, is_overridden, place_in, values_in
-from libevrpc.config.patterns import ACCESS_SETTINGS
-from libevrpc.config.rules import require
-from libevrpc.config.textfile import read_text
+from libevrpc.config.patterns import ACCESS_SETTINGS, ANY, common_rules
+from libevrpc.config.rules import MisfitError, require
+from libevrpc.config.textfile import read_text, salvage_text
 from libevrpc.errors import ConfigError
+
+if TYPE_CHECKING:
+    from libevrpc.config.center_settings import CenterSettings
+    from libevrpc.config.server_settings import ServerSettings
 
 log = logging.getLogger(__name__)
 
@@ -21,8 +25,10 @@ _OF_IDENTITIES = ("token_file", "tls", "tls_ca_file", "tls_client_cert")
 """The settings that decide which names the callers have."""
 
 
-class RuleFile[Kind: Settings]:
+class RuleFile[Kind: ServerSettings | CenterSettings]:
     """Reads the file again after each change. One thread at a time may use it.
+
+    An unusable file admits no further caller, but still shuts out those whom it lacks.
 
     Args:
         settings: with which the program has started. Their `places` have `FILE_PLACE`.
@@ -40,7 +46,7 @@ class RuleFile[Kind: Settings]:
         check: Callable[[Kind], object],
         apply: Callable[[Kind], object],
     ) -> None:
-        self._applied = settings
+        self._applied = self._started = settings  # Only the latter knows its values' origins.
         self._check = check
         self._apply = apply
         self._path = settings.places()[FILE_PLACE]
@@ -73,7 +79,8 @@ class RuleFile[Kind: Settings]:
             settings = self._read()
         except ConfigError as exc:  # The next call tries again: descriptors may have been scarce.
             if state != self._warned:
-                log.warning("the previous set of access rules stays in use: %s", exc)
+                log.warning("only callers whom the old and the new rules admit remain: %s", exc)
+                self._narrow(waits=any(e in _OF_IDENTITIES for e in getattr(exc, "names", ())))
             self._warned = state
             return
         if file_state(self._path) == state:
@@ -92,8 +99,31 @@ class RuleFile[Kind: Settings]:
             self._check_file(values, changed)
             self._check(new := dataclasses.replace(old, **changed))
         except ConfigError as exc:
-            raise ConfigError(f"{place_in(self._path, old.SECTION)}: {exc}") from exc
+            place = place_in(self._path, old.SECTION)
+            raise MisfitError(f"{place}: {exc}", getattr(exc, "names", ())) from exc
         return new
+
+    def _narrow(self, waits: bool) -> None:
+        """Shut out the callers whom an unusable file lacks.
+
+        If the file `waits` for a restart, so do a program's first rules: nobody has their names.
+        """
+        text = salvage_text(self._path)
+        for name in self._names if file_state(self._path) == self._polled else ():
+            old, new = getattr(self._applied, name), salvage_list(text, self._applied.SECTION, name)
+            if name not in ACCESS_SETTINGS:
+                kept = tuple(
+                    each for each in " ".join(old).split() if each in " ".join(new).split()
+                )
+            elif old or (any(new) and not waits):
+                kept = common_rules(name, old or [f"{ANY}={ANY}"], new)
+            else:
+                continue
+            for rules in (kept, (f"{ANY}=",)):  # A center may refuse one of the new rules.
+                values: dict[str, Any] = {name: rules}
+                with contextlib.suppress(ConfigError):
+                    self._take(dataclasses.replace(self._applied, **values))
+                    break
 
     def _check_file(self, values: dict[str, object], changed: Iterable[str]) -> None:
         """Raise ConfigError if the file may be half written, or is meant for the next start."""
@@ -105,8 +135,9 @@ class RuleFile[Kind: Settings]:
                 raise ConfigError(f"{cause}; if you mean that, write {name} = *=*")
         for name in (each for each in _OF_IDENTITIES if each in values):
             # Rules for identities that nobody has yet would shut out every caller.
-            is_same = is_overridden(old, name) or values[name] == getattr(old, name)
-            require(is_same, f"{name} has changed too, which needs a restart")
+            deciding = "tls" if name == "tls_ca_file" and self._started.tls == "off" else name
+            is_same = is_overridden(self._started, deciding) or values[name] == getattr(old, name)
+            require(is_same, f"{name} has changed too, which needs a restart", name)
 
     def _take(self, settings: Kind) -> None:
         changed = [e for e in self._names if getattr(settings, e) != getattr(self._applied, e)]

@@ -36,6 +36,13 @@ def read_text(path: str | Path) -> str:
     return decode_text(data, str(path))
 
 
+def salvage_text(path: str, bytes_max: int = -1) -> str:
+    """Return whatever can be read of an unusable file; an empty text if nothing can."""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        return file.read(bytes_max).decode("utf-8-sig", "replace")
+    return ""
+
+
 def cannot_read(path: str | Path, error: OSError) -> str:
     """Return why a file cannot be read, for an error message that names the file."""
     text = f"cannot read it: {error.strerror or error}"

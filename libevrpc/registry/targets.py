@@ -272,14 +272,14 @@ def _is_host(value: str) -> str:
 
 TLS_OPTIONS: Mapping[str, _OptionCheck] = MappingProxyType(
     {
-        "tls": _one_of("required"),
+        "tls": _one_of("required", "off"),
         "tls_ca_file": _is_absolute,
         "tls_cert_file": _is_absolute,
         "tls_key_file": _is_absolute,
         "tls_server_name": _is_host,
     }
 )
-"""The options of every registry that can use TLS; each of them turns it on. See `tls.py`."""
+"""The options of every registry that can use TLS; all but `tls=off` turn it on. See `tls.py`."""
 
 _OPTIONS: Mapping[str, Mapping[str, _OptionCheck]] = MappingProxyType(
     {

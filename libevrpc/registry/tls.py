@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from libevrpc.clock import monotonic_s
 from libevrpc.config.client_settings import ClientSettings
 from libevrpc.config.credentials import Reloading, read_secrets
+from libevrpc.config.derived import tls_mode
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.net.tls import client_context
 from libevrpc.observe.oneline import one_line
@@ -53,10 +54,16 @@ def tls_of(
     With that setting, the program's own files stand in for those that nothing else names.
 
     Raises:
-        ConfigError: a file is missing or invalid, or others may read the key.
+        ConfigError: a file is missing or invalid, others may read the key, or a secret would
+            travel in plaintext unasked.
     """
     given = {name: value for name, value in target.query.items() if name in TLS_OPTIONS}
+    if given.get("tls") == "off":
+        if len(given) > 1 or settings.registry_tls == "required":
+            raise ConfigError(f"target {target.text!r}: tls=off contradicts its other TLS settings")
+        return None
     if not given and settings.registry_tls != "required":
+        _refuse_plaintext_secret(target, settings)
         return None
     variables = _consul_variables(given) if target.scheme == "consul" else {}
     options = given | variables
@@ -69,6 +76,19 @@ def tls_of(
         sources += ["the program's TLS files"] if own else []
         source = f" (with {', '.join(sources)})" if sources else ""
         raise ConfigError(f"target {target.text!r}{source}: {exc}") from None
+
+
+def _refuse_plaintext_secret(target: Target, settings: ServerSettings | ClientSettings) -> None:
+    """Raise ConfigError if the target has a secret, and its program seems to expect TLS."""
+    has_secret = "auth_file" in target.query or (target.scheme == "http" and settings.token_file)
+    # Consul's client reads this variable with Go's strconv.ParseBool (api/api.go).
+    by_consul = os.environ.get("CONSUL_HTTP_SSL", "").lower() in ("1", "t", "true")
+    expects_tls = tls_mode(settings) != "off" or (by_consul and target.scheme == "consul")
+    if has_secret and expects_tls and settings.registry_tls == "auto":
+        raise ConfigError(
+            f"target {target.text!r}: this program uses TLS, but would send this registry a secret"
+            f" in plaintext; {ADD_TLS}, or tls=off if plaintext is acceptable"
+        )
 
 
 def _own_files(settings: ServerSettings | ClientSettings, named: Container[str]) -> dict[str, str]:
@@ -219,7 +239,8 @@ class RegistrySocket(ssl.SSLSocket):
         if not has_hello:
             return (
                 "the registry does not answer with TLS; use its TLS port or, if it has none and"
-                " plaintext is acceptable, remove the target's tls options and registry_tls"
+                " plaintext is acceptable, replace the target's tls options and registry_tls by"
+                " the option tls=off"
             )
         is_closed = isinstance(exc, ConnectionError | ssl.SSLEOFError | ssl.SSLZeroReturnError)
         if not is_closed and alert != "handshake failure":  # TLS 1.2 has no better alert

@@ -169,7 +169,8 @@ def folder(tmp_path, monkeypatch):
     ],
 )
 def test_rules_that_cannot_work_stop_the_start(folder, rules, tokens, reason):
-    (folder / "c.ini").write_text(f"[center]\nregister = {rules}\ntoken_file = {tokens}\n")
+    line = tokens and f"token_file = {tokens}"
+    (folder / "c.ini").write_text(f"[center]\nregister = {rules}\n{line}\n")
     with pytest.raises(ConfigError, match=rf"c.ini \[center\]: .*register.*{reason}"):
         load_center(1, config="c.ini")
 

@@ -181,17 +181,40 @@ def test_the_default_is_the_first_path_that_exists(
     assert default_path() == here
 
 
-def test_a_list_of_another_user_in_the_shared_folder_is_logged(tmp_path, monkeypatch, caplog):
-    shared = tmp_path / "shared"
-    monkeypatch.setattr(centers_list, "DEFAULT_PATHS", (tmp_path / "own", shared))
-    shared.touch()
-    assert (default_path(), caplog.messages) == (shared, [])
-    if os.geteuid() == 0:
+@pytest.mark.skipif(os.name != "posix", reason="needs owners and modes")
+@pytest.mark.parametrize(
+    "fault", ["owner", "group", "others", "symbolic link", "hard link", "pipe", "swapped"]
+)
+def test_a_shared_list_that_another_user_could_have_written_is_refused(
+    fault, tmp_path, monkeypatch
+):
+    shared, own = tmp_path / "centers_list", tmp_path / "own"
+    monkeypatch.setattr(centers_list, "DEFAULT_PATHS", (Path("none"), shared))
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError, match="cannot read it"):
+        read_centers_list(shared)
+    shared.touch(0o644)
+    shared.write_text(THREE)
+    assert len(read_centers_list(default_path()).centers) == 3
+    if fault == "owner" and os.geteuid() == 0:
         os.chown(shared, 12345, -1)
-    else:  # only root can give a file away
+    elif fault == "owner":  # only root can give a file away
         monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-    assert default_path() == shared
-    assert "shared belongs to another user" in caplog.text
+    elif fault in ("group", "others"):
+        shared.chmod(0o664 if fault == "group" else 0o646)
+    elif fault == "swapped":  # between the first check and the opening
+        checked, lstat = shared.lstat(), os.lstat
+        monkeypatch.setattr(
+            os, "lstat", lambda e: checked if Path(e).name == shared.name else lstat(e)
+        )
+        shared.chmod(0o666)
+    else:
+        shared.rename(own)
+        make = {"symbolic link": os.symlink, "hard link": os.link}
+        make.get(fault, lambda _, path: os.mkfifo(path, 0o600))(own, shared)
+    for path in (default_path(), "centers_list"):
+        with pytest.raises(ConfigError, match="another user could have written it"):
+            read_centers_list(path)
 
 
 @given(st.text(alphabet="01a:[].# \n\t7é", max_size=60))
@@ -199,10 +222,3 @@ def test_any_text_is_a_list_or_a_config_error(text: str) -> None:
     with suppress(ConfigError):
         found = parse_centers_list(text, "list")
         assert parse_centers_list("\n".join(map(str, found.centers)), "list").digest()
-
-
-def test_a_list_that_every_user_may_write_is_warned_of() -> None:
-    line = "1 127.0.0.1 1 2"
-    assert list(parse_centers_list(line, "centers_list").warnings()) == []
-    (warning,) = parse_centers_list(line, "/tmp/centers_list").warnings()
-    assert "every user of this machine may write there" in warning

@@ -15,6 +15,7 @@ from center.monitoring.exchange import FAILURES_LOGGED, OVERVIEW, Exchange
 from center.serving.served_snapshot import places_of
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.gen.center_pb2 import FiguresResponse
+from libevrpc.settings import CenterSettings
 from unit_test.support.pages import get, report
 from unit_test.support.rpc import WAIT_S, Foo, wait_until
 
@@ -99,7 +100,8 @@ def test_a_lasting_failure_is_logged_once_and_so_is_its_end(center, caplog):
 
 def test_while_tls_is_introduced_centers_with_and_without_it_are_reached(center, secured):
     others = {1: center(), 2: center(**secured["mutual"])}
-    with closing(Exchange(others, {**secured["mutual"], "tls": "off"}, True)) as both:
+    own = runner.credentials_of(CenterSettings(**secured["mutual"], tls="optional"))
+    with closing(Exchange(others, own, True)) as both:
         wait_until(lambda: dict(both.ask(0.0, (1, 2))).keys() == {1, 2})
 
 

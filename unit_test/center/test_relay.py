@@ -23,6 +23,7 @@ from libevrpc import HttpReply, RpcClient, RpcServer
 from libevrpc.cli.keys import certificates
 from libevrpc.cli.main import main
 from libevrpc.config.center_settings import CenterSettings
+from libevrpc.config.rules import UNSET
 from libevrpc.gen.center_pb2 import FiguresRequest
 from libevrpc.net.addresses import certifies_any
 from libevrpc.protocols.http.messages import HttpRequest
@@ -160,7 +161,7 @@ def test_only_centers_get_the_frames_in_the_reports(site, monkeypatch):
     monkeypatch.setattr(overview, "certifies_any", lambda proved, _: certifies_any(proved, [HOST]))
     site.start_center()
     site.serve_late(allow={"Stock": "ops"})
-    site.serve_late(allow=(), monitor_pages=False)
+    site.serve_late(allow=UNSET, monitor_pages=False)
 
     def frames_for(reader):
         files = {

@@ -155,15 +155,12 @@ def test_an_unreachable_server_ends_with_status_3(run: Any) -> None:
     assert as_json.json["error"]["code"] == "UNAVAILABLE"
 
 
-def test_an_unknown_variable_is_logged(
+def test_an_unknown_variable_is_refused(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LIBEVRPC_TIMEOUT", "3")
-    monkeypatch.setattr("libevrpc.config.loading._warned", set())
-    assert main(["list", dead_address()]) == ExitStatus.UNREACHABLE
-    first, second = capsys.readouterr().err.splitlines()
-    assert first.endswith("; did you mean LIBEVRPC_CLIENT_TIMEOUT_S?")
-    assert second.startswith("libevrpc: UNAVAILABLE")
+    assert main(["list", dead_address()]) == ExitStatus.USAGE
+    assert capsys.readouterr().err.endswith("; did you mean LIBEVRPC_CLIENT_TIMEOUT_S?\n")
 
 
 @pytest.mark.slow

@@ -100,7 +100,7 @@ def test_indented_keys_are_not_continued_values() -> None:
     found = values_of("[server]\nadmins = ada\n  allow = *=bob\n\t\t\t[client]\n")
     assert found == {"server": {"admins": ("ada",), "allow": ("*=bob",)}, "client": {}}
     with pytest.raises(ConfigError, match="unknown key 'vault'"):
-        values_of("[server]\nallow =\n  Vault=ada\n")
+        values_of("[server]\nadmins =\n  Vault=ada\n")
 
 
 def test_without_a_similar_name_all_are_listed() -> None:

@@ -10,8 +10,10 @@ import urllib.request
 import pytest
 
 from center.embed import CenterNode
+from center.serving.access import Access, check_rules
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.cli.main import main
+from libevrpc.config.center_settings import CenterSettings
 from libevrpc.config.credentials import write_secret
 from libevrpc.config.loading import load_settings
 from libevrpc.config.rule_file import RuleFile
@@ -84,7 +86,7 @@ def test_the_first_part_of_a_damaged_file_is_not_taken():
         (b"", "own.ini [server]: the section is missing or empty"),
         (b"[server]\nadmins = bob\n", "write allow = *=*"),
         (b"[server]\ntls_ca_file = ca\nallow = *=bob\n", "tls_ca_file has changed too"),
-        (b"[server]\nallow =\n", "write allow = *=*"),
+        (b"[server]\nallow =\n", "allow is empty"),
         (b"[server]\nalow = *=bob\n", "own.ini [server]: unknown key 'alow'"),
         (b"[server]\nallow = *='bob'\n", "without quotes"),
         (b"[server]\nallow = *=b\xf6b\n", "not UTF-8"),
@@ -96,12 +98,71 @@ def test_a_damaged_file_is_logged_once_and_a_repaired_one_is_taken(
     write("allow = *=ada")
     watched = Watched()
     (tmp_path / "own.ini").write_bytes(content)
-    assert watched.poll(4) == []
+    assert watched.poll(1) == []
+    assert watched.poll(3) == [(("*=",), ())]
     [message] = caplog.messages
-    assert "previous set of access rules stays in use" in message
     assert cause in message
     write("allow = *=bob")
-    assert watched.poll() == [(("*=bob",), ())]
+    assert watched.poll()[1:] == [(("*=bob",), ())]
+
+
+@pytest.mark.parametrize(
+    "fault", ["wrokers = 3", "no key", "tls_ca_file = ca", "[client]\nallow=*=*"]
+)
+@pytest.mark.parametrize(
+    ("old", "new", "left"),
+    [
+        ("*=ada bob", '"*=ada eve"  # bob', ("*=ada",)),
+        ("*=ada bob", "*=ada,bob", ("*=ada",)),
+        ("Vault=ada bob, *=bob", "Vault=ada, *=bob", ("Vault=ada", "*=bob")),
+        ("Vault=ada, *=*", "*=*", ("Vault=ada", "*=*")),
+        ("*=*", "Vault=ada, *=*", ("*=*", "Vault=ada")),
+        ("a.Vault.open=ada bob", "Vault=bob eve", ("a.Vault.open=bob", "Vault=")),
+        ("a.Vault=ada bob", "Vault=bob eve", ("a.Vault=bob", "Vault=")),
+    ],
+)
+def test_an_unusable_file_shuts_out_whom_it_lacks_and_admits_nobody_new(old, new, left, fault):
+    write(f"allow = {old}", "admins = ada bob")
+    watched = Watched()
+    write(f"allow = {new}", "admins = bob, eve", fault)
+    assert watched.poll()[-1] == (left, ("bob",))
+
+
+@pytest.mark.parametrize(
+    ("lines", "taken"),
+    [
+        (["allow = *=ada", "wrokers = 3"], [(("*=ada",), ())]),
+        (["allow = *=ada", "tls_ca_file = ca"], []),
+        (["wrokers = 3"], []),
+    ],
+)
+def test_the_first_rules_of_an_unusable_file_wait_only_for_new_identities(lines, taken):
+    write()
+    watched = Watched()
+    write(*lines)
+    assert watched.poll() == taken
+
+
+def test_a_center_closes_if_it_refuses_a_rule_of_an_unusable_file():
+    write("register = *=ada", section="center")
+    taken = []
+    settings = load_settings(CenterSettings, config="own.ini")
+    file = RuleFile(
+        settings, ("register",), check_rules, lambda new: taken.append(Access(new.register))
+    )
+    write("register = *=ada, Stock.count=ada", section="center")
+    file.poll()
+    file.poll()
+    assert [each.writers for each in taken] == [frozenset()]
+
+
+@pytest.mark.parametrize("arguments", [{"token_file": "ada"}, {"tls": "off"}])
+def test_an_overridden_identity_setting_holds_back_no_change(arguments):
+    write("allow = *=ada", "tls_ca_file = ca")
+    watched = Watched(**arguments)
+    for name in ("bob", "eve"):
+        write(f"allow = *={name}", "tls_ca_file = ca")
+        assert watched.poll()[-1] == ((f"*={name}",), ())
 
 
 def test_no_part_of_a_file_is_taken_while_it_grows(tmp_path):

@@ -6,8 +6,6 @@ from launch.process import free_ports
 from center.embed import CenterNode
 from libevrpc import ConfigError, RpcClient, RpcServer, testing
 from libevrpc.cli.main import main
-from libevrpc.config import loading
-from libevrpc.config.loading import warn_of_unknown_variables
 from libevrpc.settings import CenterSettings, ClientSettings, ServerSettings, load_settings
 from unit_test.support.pages import report
 from unit_test.support.rpc import WAIT_S
@@ -37,18 +35,15 @@ def test_a_removed_setting_is_unknown_and_resembles_no_other(kind, name, tmp_pat
 @pytest.mark.parametrize(
     "name", ["EDITION", "SERVER_EDITION", "COMPAT", "SERVER_RELOAD_RULES", "CENTER_ASSIGNMENT"]
 )
-def test_a_removed_variable_is_logged_and_resembles_no_other(name, caplog, monkeypatch):
-    monkeypatch.setattr(loading, "_warned", set())
-    assert load(ServerSettings, {f"LIBEVRPC_{name}": "0.4"}) == ServerSettings()
-    end = "is no setting and does nothing; config/*.ini list all settings"
-    assert caplog.messages == [f"environment variable LIBEVRPC_{name} {end}"]
+def test_a_removed_variable_is_refused_and_resembles_no_other(name):
+    with pytest.raises(ConfigError, match=f"LIBEVRPC_{name} is no setting; remove it"):
+        load(ServerSettings, {f"LIBEVRPC_{name}": "0.4"})
 
 
-def test_the_variables_of_a_whole_program_are_known_and_suggested(caplog):
+def test_the_variables_of_a_whole_program_are_known_and_suggested():
     names = "LIBEVRPC_TARGET", "LIBEVRPC_CONFIG", "LIBEVRPC_CONFG"
-    warn_of_unknown_variables(dict.fromkeys(names, ""), {"server": ["threads"]})
-    (message,) = caplog.messages
-    assert "did you mean LIBEVRPC_CONFIG" in message
+    with pytest.raises(ConfigError, match="CONFG is no setting; did you mean LIBEVRPC_CONFIG"):
+        load(ServerSettings, dict.fromkeys(names, ""))
 
 
 # -- LIBEVRPC_CONFIG --------------------------------------------------------------------------

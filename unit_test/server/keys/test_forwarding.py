@@ -192,7 +192,7 @@ class TestCertificates:
 
 @slow
 def test_without_rules_of_access_no_shortcut_mixes_identities_up(fleet, tmp_path):
-    site = Certified(fleet, tmp_path, allow=())
+    site = Certified(fleet, tmp_path, allow=None)
     callers = {names: site.client(*names) for names in [("shop.test",), ("admin.test",), ()]}
     for names, client in [*callers.items()] * 3:
         assert client.call("Accounts.look", "ada") == [*names]
