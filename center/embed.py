@@ -22,6 +22,7 @@ from libevrpc import RpcClient, UsageError
 from libevrpc.clock import monotonic_s
 from libevrpc.config.center_settings import CenterSettings
 from libevrpc.config.loading import CONFIG_VARIABLE, FILE_PLACE, INTERNAL, is_overridden
+from libevrpc.config.protections import PROTECTIONS
 from libevrpc.errors import ConfigError
 from libevrpc.gen import center_pb2
 from libevrpc.system import system
@@ -287,11 +288,12 @@ def _environ_of(settings: CenterSettings) -> dict[str, str]:
     for each in dataclasses.fields(settings):
         value = getattr(settings, each.name)
         text = ", ".join(value) if isinstance(value, tuple) else str(value)
-        environ[f"LIBEVRPC_CENTER_{each.name.upper()}"] = text
+        if text or each.name not in PROTECTIONS["center"]:
+            environ[f"LIBEVRPC_CENTER_{each.name.upper()}"] = text
     path = settings.places().get(FILE_PLACE, "")
     # A file with rules must still exist, or the center could return to rules that it has replaced.
     needs_file = settings.register or os.path.isfile(path)
     if path and needs_file and not is_overridden(settings, "register"):
         environ[CONFIG_VARIABLE] = path
-        del environ["LIBEVRPC_CENTER_REGISTER"]  # The variable would hide each change.
+        environ.pop("LIBEVRPC_CENTER_REGISTER", None)  # The variable would hide each change.
     return environ

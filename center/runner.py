@@ -74,6 +74,7 @@ from libevrpc.config.center_settings import CenterSettings
 from libevrpc.config.derived import tls_mode
 from libevrpc.config.loading import FILE_PLACE, INTERNAL
 from libevrpc.config.rule_file import RuleFile
+from libevrpc.config.rules import UNSET
 from libevrpc.errors import ConfigError, Errno, EvrpcError, ProtocolError
 from libevrpc.gen import center_pb2
 from libevrpc.net.addresses import format_address
@@ -201,7 +202,9 @@ def credentials_of(settings: CenterSettings) -> dict[str, Any]:
     """Return the arguments of a client with which a center calls a center."""
     names = ("token_file", "tls_cert_file", "tls_key_file", "tls_ca_file")
     tls = "required" if tls_mode(settings) == "required" else "off"
-    return {name: getattr(settings, name) for name in names} | {"tls": tls, "tls_server_name": ""}
+    # With `registry_tls`, the files may stay beside `off`; `Exchange` may switch to them.
+    modes = {"tls": tls, "registry_tls": "required", "tls_server_name": ""}
+    return {name: getattr(settings, name) for name in names} | modes
 
 
 def _connections_for(settings: CenterSettings) -> dict[str, Any]:
@@ -368,13 +371,13 @@ class Runner:
             keep_freed_bytes=0,  # long maps are rare, and a center is to stay small
             switch_interval_s=SWITCH_INTERVAL_S,
             security=settings.security,
-            token_file=settings.token_file,
+            token_file=settings.token_file or UNSET,
             tls=settings.tls,
-            tls_cert_file=settings.tls_cert_file,
+            tls_cert_file=settings.tls_cert_file or UNSET,
             tls_key_file=settings.tls_key_file,
-            tls_ca_file=settings.tls_ca_file,
+            tls_ca_file=settings.tls_ca_file or UNSET,
             tls_client_cert=settings.tls_client_cert,
-            allow=(),
+            allow=UNSET,
             admins=(),
             **_connections_for(settings),
             concurrency_max=(),

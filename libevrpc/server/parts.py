@@ -1,5 +1,6 @@
 """`ServerParts`: makes the objects that do a server's work, and connects them."""
 
+import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 
     from libevrpc.net.tls import ServerTls
 
-_TOKENS = "list of tokens, with any that you have removed,"
+_TOKENS = "list of tokens, without those that the file lacks,"
 """What the warning about an invalid token file names as still in use."""
 
 
@@ -184,4 +185,7 @@ class ServerParts:
 def _make_authenticator(token_file: str) -> Authenticator | None:
     if not token_file:
         return None
-    return Authenticator(Reloading(_TOKENS, [token_file], partial(read_tokens, token_file)))
+    path = os.path.abspath(token_file)  # A change of the working folder must revoke nothing.
+    paths = filter(os.path.isfile, [path])  # A pipe can be read only once.
+    read = partial(read_tokens, path)
+    return Authenticator(Reloading(_TOKENS, paths, read, lambda old: old and old.still_in(path)))

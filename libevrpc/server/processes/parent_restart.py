@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import psutil
 
+from libevrpc.config.protections import PROTECTIONS
+from libevrpc.config.rules import UNSET
 from libevrpc.server.processes.child_exit import flush_files
 from libevrpc.server.processes.fork_safety import process_pools
 from libevrpc.server.processes.spawner import Command, open_descriptors
@@ -113,4 +115,8 @@ def _end(processes: list[psutil.Process]) -> None:
 def take_handover() -> Handover | None:
     """Return what this process has kept, if it was restarted as a parent. Once."""
     text = os.environ.pop(_VARIABLE, None)
-    return None if text is None else Handover(*json.loads(text))
+    if text is None:
+        return None
+    settings, folder, probe_fds = json.loads(text)
+    settings |= {name: UNSET for name in PROTECTIONS["server"] if settings.get(name) in ("", [])}
+    return Handover(settings, folder, probe_fds)
