@@ -188,4 +188,5 @@ def _make_authenticator(token_file: str) -> Authenticator | None:
     path = os.path.abspath(token_file)  # A change of the working folder must revoke nothing.
     paths = filter(os.path.isfile, [path])  # A pipe can be read only once.
     read = partial(read_tokens, path)
-    return Authenticator(Reloading(_TOKENS, paths, read, lambda old: old and old.still_in(path)))
+    tokens = Reloading(_TOKENS, paths, read, lambda old: old and old.still_in(path))
+    return Authenticator(tokens)
