@@ -285,7 +285,7 @@ def test_a_server_changes_its_rules_for_open_connections(wire, caplog):
 
 @pytest.mark.slow
 @pytest.mark.live
-def test_new_rules_hide_the_texts_of_errors_from_all_but_new_admins():
+def test_only_new_admins_see_the_texts_of_errors_and_steer():
     def sees_text(name):
         headers = {"Authorization": f"Bearer {name * 8}"}
         request = urllib.request.Request(f"http://{server.address}/rpcz", headers=headers)
@@ -299,7 +299,7 @@ def test_new_rules_hide_the_texts_of_errors_from_all_but_new_admins():
     with serving(config="own.ini") as server, RpcClient(server.address, token_file="bob") as bob:
         with pytest.raises(RpcError):
             bob.call("Vault.fail")
-        wait_until(lambda: sees_text("bob"))
+        assert not sees_text("ada")
         assert not may_steer("ada")
         write("allow = *=*", "admins = ada")
         wait_until(lambda: server.settings.admins and may_steer("ada"))
