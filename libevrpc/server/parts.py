@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.interception import Interceptor
 from libevrpc.clock import monotonic_s
-from libevrpc.config.credentials import Reloading, read_tokens
+from libevrpc.config.credentials import Reloading, Tokens, read_tokens
 from libevrpc.config.derived import tls_mode
 from libevrpc.config.loading import FILE_PLACE, adjusted
 from libevrpc.config.origins import canonical_origin
@@ -187,6 +187,8 @@ def _make_authenticator(token_file: str) -> Authenticator | None:
         return None
     path = os.path.abspath(token_file)  # A change of the working folder must revoke nothing.
     paths = filter(os.path.isfile, [path])  # A pipe can be read only once.
-    read = partial(read_tokens, path)
-    tokens = Reloading(_TOKENS, paths, read, lambda old: old and old.still_in(path))
-    return Authenticator(tokens)
+
+    def narrow(old: Tokens | None) -> Tokens | None:
+        return old and old.still_in(path)
+
+    return Authenticator(Reloading(_TOKENS, paths, partial(read_tokens, path), narrow))
