@@ -92,15 +92,12 @@ class Heartbeats:
     """The timers of one connection. Loop thread only, unless marked otherwise.
 
     Attributes:
-        sent_oneway: there were requests without a reply. Their callers never read, so they would
-            miss a GOAWAY and the answers to heartbeats.
         transport: set once there is a socket.
     """
 
     def __init__(
         self, connection: Watched, loop: EventLoop, pending: PendingCalls, reader: SharedReader
     ) -> None:
-        self.sent_oneway = False
         self._connection = connection
         self._loop = loop
         self._pending = pending
@@ -152,9 +149,8 @@ class Heartbeats:
         reader = self._reader
         schedule = self._schedule
         now_s = self._loop.now_s
-        # One-way callers do not read, and the asyncio loop of an awaited call may be blocked.
-        unread = self.sent_oneway or bool(self._pending.awaited)
-        is_neglected = unread and now_s - reader.last_read_s >= IDLE_S
+        # The asyncio loop of an awaited call may be blocked.
+        is_neglected = self._pending.awaited and now_s - reader.last_read_s >= IDLE_S
         if is_neglected or not self.has_new_calls:
             reader.read_on_loop_if_free()
         self._launched = self._pending.launched

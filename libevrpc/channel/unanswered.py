@@ -1,4 +1,4 @@
-"""`Unanswered`: the one-way requests and raw streams of a connection, which no reply confirms."""
+"""`Unanswered`: the one-way requests and raw streams that a closing connection delivers."""
 
 import logging
 from collections.abc import Callable
@@ -12,14 +12,14 @@ from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import ClientCall, PendingCalls
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.protocols.engine import ClientEngine, Oneway
+from libevrpc.protocols.engine import ClientEngine
 from libevrpc.protocols.events import UNARY
 
 log = logging.getLogger(__name__)
 
 
 class Unanswered:
-    """Keeps a connection open until the server has read all that has no reply. Thread-safe.
+    """Keeps a connection open until the server has read all that no caller waits for. Thread-safe.
 
     Args:
         on_lost: gets the error of a raw stream that has failed after it was closed.
@@ -85,19 +85,19 @@ class Unanswered:
             log.warning("%s", text)
 
     def are_on_their_way(self) -> bool:
-        """Return True if closing the connection now could lose a request or a message."""
-        if self.binding is None or not (self.has_calls or self.has_streams):
-            return False
-        return self.binding.transport.is_delivering() or self._unread_replies() > 0
+        """Return True if closing the connection now could lose a message of a raw stream."""
+        return (
+            self.has_streams and self.binding is not None and self.binding.transport.is_delivering()
+        )
 
     def drain(self, timeout_s: float) -> None:
         """Wait until the server has read everything; see `ClientConnection.drain_oneway`."""
-        if not (self.has_calls or self.has_streams):
+        if not (self.has_streams or self._oneway_calls()):
             return
-        if self._engine.features.oneway is not Oneway.NO_REPLY:
-            # The end of the connection would cancel the calls, so their replies are waited for.
+        if not self._engine.features.heartbeats:
+            # The end of the connection may cancel the calls, so their replies are waited for.
             closing.wait_while_sending(
-                lambda: self._oneway_calls() + self._unread_replies(),
+                self._oneway_calls,
                 lambda: [] if self.binding is None else [self.binding.transport],
                 timeout_s,
             )
@@ -131,9 +131,3 @@ class Unanswered:
 
     def _oneway_calls(self) -> int:
         return sum(call.oneway for call in list(self._pending.calls.values()))
-
-    def _unread_replies(self) -> int:
-        """Count the missing replies for which no call waits."""
-        if self._connection.down is not None:
-            return 0
-        return max(0, self._engine.unread_replies - self._pending.in_flight)

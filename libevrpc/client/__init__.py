@@ -8,6 +8,7 @@ fails for an option that it has not classified.
 The router (router.py) also learns from outcomes: which errors count against a server
 (libevrpc/balancing/faults.py), which servers lack a service or method (not_served.py), and which
 process of a server is idle (processes.py). under_test.py gives a client without a target to a test.
+A one-way call is driven like a future, and outbox.py bounds those that have not ended.
 
 Threads have the prefix `libevrpc-`, and start only when they are needed. The main ones are:
 

@@ -48,7 +48,7 @@ from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.observe.call_log import ClientCallLog
 from libevrpc.observe.failure_counts import Cause, cause_of_answer
-from libevrpc.protocols.engine import NOT_SERVED_MARK, RequestExtras
+from libevrpc.protocols.engine import NO_DEADLINE_S, NOT_SERVED_MARK, RequestExtras
 from libevrpc.protocols.events import IdleProcess, Reply
 from libevrpc.protocols.prpc.extensions import MOVED_FIELD, read_idle
 
@@ -68,6 +68,8 @@ _REPORTING_SHARE, _REPORTING_S_MAX = 0.2, 0.5
 _UNCHOSEN_RETRY_S = 0.01
 """The pause after a balancer has chosen none of the listed servers. No event announces that a
 program's own balancer would choose one now."""
+_AT_LIMITS_RETRY_S = 0.5
+"""The pause of a one-way call while every server has as many calls as it allows this client."""
 _WAITING_MAX = 100_000
 """Futures and coroutines that may wait for one service to be ready; further ones fail."""
 _STREAM_FAULTS = StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS
@@ -102,7 +104,11 @@ class Attempts:
     Args:
         payload: the encoded request.
         stream: that the request offers. Such a call is tried again only until that is connected.
-        oneway: the call ends when its request is sent.
+        oneway: its reply only shows that it has ended. Unless it has a timeout of its own, the
+            deadline applies only until its first try.
+
+    Attributes:
+        last_error: of the latest try that has failed.
 
     Raises:
         RpcError: 1003, the request is too long; 1008, no time is left.
@@ -110,6 +116,7 @@ class Attempts:
 
     _missing_method: RpcError | None = None  # the latest refusal by a server that lacks the method
     _found_no_server = False
+    last_error: RpcError | None = None
 
     def __init__(
         self,
@@ -191,6 +198,9 @@ class Attempts:
             else:
                 picked = router.pick(self.options.key, history.tried, now_s)
         except RpcError as error:  # the client is closed, or every server is at its limit
+            is_at_limits = error.code is StatusCode.RESOURCE_EXHAUSTED
+            if self.oneway and is_at_limits and now_s < self.deadline_s:
+                return Retry(min(_AT_LIMITS_RETRY_S, self.deadline_s - now_s))
             return recalled_pause(history, self._terms(), now_s) or error
         if picked is not None:
             return picked
@@ -256,6 +266,9 @@ class Attempts:
         if extras is not None:
             call.oneway = self.oneway
             call.stream = self.stream
+            if self.oneway and not options.has_own_timeout:
+                self.deadline_s = call.deadline_s = now_s + NO_DEADLINE_S
+                timeout_ms = math.ceil(NO_DEADLINE_S * 1000.0)
         if self._log is not None:
             extras = extras or RequestExtras()
             size = len(self._payload) + len(extras.attachment)
@@ -323,7 +336,7 @@ class Attempts:
         if failure is None:
             self.abandon(call, now_s)
             return _SENT
-        error = failure.error
+        error = self.last_error = failure.error
         if is_returned(failure, self._history):
             self.abandon(call, now_s)
         elif lack := self._report_lack(call, error, now_s):
@@ -365,7 +378,7 @@ class Attempts:
         return decision
 
     def _failure_of(self, call: ClientCall) -> Failure | None:
-        """Describe how a try has failed; return None if a one-way request counts as sent."""
+        """Describe how a try has failed; return None if a one-way call has run to its end."""
         reply = call.reply
         if (cause := call.failure) is not None:
             error = RpcError.from_errno(cause.errno, cause.text)
@@ -376,17 +389,14 @@ class Attempts:
             failure = Failure(error, call.endpoint, cause.sent)
             failure.broken = error.code is StatusCode.UNAVAILABLE
             failure.stale = cause.stale and not cause.sent
-            has_arrived = cause.sent
+        elif self.oneway and reply is not None and reply.error_code == Errno.BAD_RESPONSE:
+            return None  # its result is invalid or too long, and no caller needs it
         elif reply is not None and reply.error_code:
             error = RpcError.from_errno(reply.error_code, reply.error_text, reply.user_fields)
-            sent = not self.oneway or error.code is not StatusCode.UNAVAILABLE
-            failure = Failure(error, call.endpoint, sent)
+            failure = Failure(error, call.endpoint)
             failure.broken = error.errno == Errno.STOPPING
             failure.offers_move = _offer_in(call) is not None
-            has_arrived = not (failure.broken or is_returned(failure, self._history))
         else:
-            return None
-        if self.oneway and has_arrived:
             return None
         failure.dialled = call.dialled
         failure.unplaced = call.unplaced
@@ -405,6 +415,7 @@ class Attempts:
             waits_for_ready=options.waits_for is not None,
             status_policy=options.spec.status_retries,
             keeps_server=type(options.key) is OwnedKey,
+            oneway=self.oneway,
         )
 
     def _report_lack(self, call: ClientCall, error: RpcError, now_s: float) -> Lack | None:
@@ -433,14 +444,14 @@ class Attempts:
         """Report a failed try to the router, with the time for which its server is responsible."""
         options = self.options
         router = options.router
-        if call.unplaced and not broken:
+        # The repeated refusals of one-way calls must not keep other calls from a healthy server.
+        if (call.unplaced or self.oneway) and not broken:
             self.abandon(call, now_s)
             return
-        waited_s = 0.0
         latency_s = 0.0
         if self.stream is not None:
             waited_s = self._stream_waited_s(self.stream, call, now_s, False)
-        elif not self.oneway:
+        else:
             waited_s = now_s - call.started_s - call.unplaced_s
             latency_s = waited_s
         # Like an inherited deadline, a wait for a place leaves the server only a part of the time.
@@ -545,7 +556,8 @@ class Attempts:
             self._count_failure(options.dependency, error, now_s)
         if self._log is not None:
             self._log.on_reply(error)
-        self._note_end(error, now_s)
+        if not (self.oneway and self.last_error):  # else its controller may serve another call
+            self._note_end(error, now_s)
         return error
 
     def _count_end(self, dependency: Dependency, now_s: float) -> None:

@@ -16,14 +16,17 @@ from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import CallLoop, ClientCall, new_client_call
 from libevrpc.channel.sleeping import sleep_until
+from libevrpc.channel.waiting import WAITING_MAX
 from libevrpc.client.attempts import Attempts, Step, Wait
 from libevrpc.client.future import Completion, cancel_error, waited
 from libevrpc.client.options import CallOptions
+from libevrpc.client.outbox import drain_all
 from libevrpc.client.router import Router
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import accelerated
 from libevrpc.net.addresses import Endpoint
+from libevrpc.net.pieces import UNSENT
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.events import Reply
@@ -44,23 +47,21 @@ def run_blocking(
     options: CallOptions,
     payload: Sized,
     call: ClientCall | None = None,
-    oneway: LoopDriver | None = None,
     parse_error: Exception | None = None,
 ) -> Any:
     """Make a call in the caller's thread and return the response.
 
     Args:
         call: its first try, if that is done already.
-        oneway: goes on with a one-way call whose request cannot be sent at once.
         parse_error: what the parser has raised for the reply of `call`.
 
     Raises:
         RpcError: the call failed.
     """
-    if options.hedged and oneway is None:
+    if options.hedged:
         return waited(start_future(options, payload))
     now_s = monotonic_s() if call is None else call.started_s
-    attempts = Attempts(options, payload, now_s) if oneway is None else oneway.tries()
+    attempts = Attempts(options, payload, now_s)
     step: Step | tuple[Endpoint, Channel]
     while True:
         if call is None:
@@ -76,10 +77,7 @@ def run_blocking(
             except RpcError as error:
                 raise attempts.fail(error, now_s) from None
             try:
-                if oneway is None:
-                    connection.run(call, frame)
-                elif not oneway.send(connection, call, frame):
-                    return None
+                connection.run(call, frame)
             except BaseException:  # Ctrl-C, or what another signal handler raises
                 attempts.abandon(call, now_s)
                 raise
@@ -103,20 +101,30 @@ def _pause_or_fail(attempts: Attempts, step: Retry | Wait | RpcError) -> float:
 
 
 def send_oneway(options: CallOptions, payload: Sized) -> None:
-    """Send a request, or leave it to the background loop where there is no connection yet.
+    """Wait until a one-way call is accepted; see `start_oneway`."""
+    waited(start_oneway(options, payload))
+
+
+def start_oneway(options: CallOptions, payload: Sized) -> Completion[None]:
+    """Start a one-way call. Any thread.
+
+    Returns:
+        What is done once the call has a place in its outbox and a server to go to, or has failed
+        before that. Later failures are logged.
 
     Raises:
-        RpcError: it could not be sent, after retries; or no server is known.
+        RpcError: the request is too long, or no time is left.
     """
-
-    def log_loss(_: object, error: RpcError | None) -> None:
-        if error is not None and (lost := options.router.lost_oneway.due(monotonic_s())):
-            text = "one-way calls lost count=%d last=%s: %s"
-            log.warning(text, lost, options.spec.label, error.text)
-
-    driver = LoopDriver(options, payload, None, log_loss)
-    driver.attempts = Attempts(options, payload, driver.started_s, oneway=True)
-    run_blocking(options, payload, oneway=driver)
+    driver = OnewayDriver(options, payload)
+    try:
+        driver.start()
+    except BaseException:  # such as Ctrl-C
+        driver.cancel()
+        raise
+    main = threading.main_thread()
+    if threading.current_thread() is main and not main.is_alive():
+        drain_all()  # This is an exit function, and ours may have run before it.
+    return driver.accepted
 
 
 def start_future(
@@ -248,13 +256,6 @@ class LoopDriver:
             end()
         return True
 
-    def send(self, connection: ClientConnection, call: ClientCall, frame: Sized) -> bool:
-        """Send a one-way request; return True if its call is done already. Any thread."""
-        call.on_done = self.on_done
-        if done := connection.send_oneway(call, frame):
-            call.on_done = None
-        return done
-
     def _try(self, now_s: float) -> None:
         attempts = self.tries()
         step = attempts.route(now_s)
@@ -271,13 +272,10 @@ class LoopDriver:
         except RpcError as error:
             self._go_on(error, now_s)
             return
-        if not attempts.oneway:
-            self.running[call] = connection
-            connection.start(call, frame)
-            if not self.unclaimed:  # `cancel` may have come before there was this try
-                connection.cancel(call)
-        elif self.send(connection, call, frame):
-            self.on_done(call)
+        self.running[call] = connection
+        connection.start(call, frame)
+        if not self.unclaimed:  # `cancel` may have come before there was this try
+            connection.cancel(call)
 
     @accelerated
     def on_done(self, call: ClientCall) -> None:
@@ -399,6 +397,79 @@ class LoopDriver:
             connection.cancel(call)
         for pause in self.pauses:
             pause.end()
+
+
+class OnewayDriver(LoopDriver):
+    """Makes the tries of a one-way call, which has a place in its `Outbox` until it has ended.
+
+    Attributes:
+        accepted: see `start_oneway`.
+        size: the bytes that the call keeps for further tries.
+    """
+
+    __slots__ = ("_outbox", "accepted", "size")
+
+    def __init__(self, options: CallOptions, payload: Sized) -> None:
+        super().__init__(options, payload, None, self._on_end)
+        self.attempts = Attempts(options, payload, self.started_s, oneway=True)
+        self.size = len(payload) + len(options.controller.attachment if options.controller else b"")
+        self.accepted: Completion[None] = Completion()
+        self.accepted._on_cancel_ = self.cancel
+        self._outbox = options.router.outbox
+
+    def start(self) -> None:
+        """Begin the first try, or wait for a place until the timeout. Any thread."""
+        with self._outbox.lock:  # `resume` must find the pause
+            if not self._outbox.enter(self):
+                is_crowded = len(self._outbox.waiting) > WAITING_MAX
+                until_s = self.started_s if is_crowded else self.tries().deadline_s
+                super()._retry_at(self.options.router.client_closed, until_s, self._fail_unplaced)
+                return
+        self._try(self.started_s)
+
+    def resume(self) -> None:
+        """End the call's pause early. Any thread."""
+        if self.pauses and self.pauses[0].end():
+            self._loop.post(self._retry)
+
+    def let_go(self) -> bool:
+        """Make no further try and log nothing; return False if no server has got the request."""
+        has_ended = self._claim() is None
+        is_sent = any(call.offset != UNSENT for call in self.running.copy())
+        if not is_sent:
+            self._cancel_tries()
+        self.accepted._settle_(None, None if is_sent else cancel_error())
+        self._outbox.leave(self)
+        return has_ended or is_sent
+
+    def on_done(self, call: ClientCall) -> None:
+        """See `LoopDriver`. This may come before `_try` has returned on the caller's thread."""
+        self.accepted._settle_(None, None)
+        super().on_done(call)
+
+    def _try(self, now_s: float) -> None:
+        with self._outbox.lock:
+            self._outbox.paused.pop(self, None)
+        super()._try(now_s)
+        if self.running:
+            self.accepted._settle_(None, None)
+
+    def _retry_at(self, event: threading.Event, until_s: float, late: Callable[[], object]) -> None:
+        self._outbox.note_pause(self, self.tries().last_error)
+        super()._retry_at(event, until_s, late)
+
+    def _fail_unplaced(self) -> None:
+        text = (
+            f"{len(self._outbox.placed)} earlier one-way calls have not ended within timeout_s"
+            " (calls_per_connection_max, unsent_bytes_max)"
+        )
+        self._go_on(RpcError.from_errno(Errno.LIMIT, text), monotonic_s())
+
+    def _on_end(self, _: object, error: RpcError | None) -> None:
+        self.accepted._settle_(None, error)
+        if error is not None and error is not self.accepted._error:  # noqa: SLF001 - it may not be `done` yet
+            self._outbox.note_failure(self, error)
+        self._outbox.leave(self)
 
 
 class _Pause:

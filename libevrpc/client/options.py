@@ -54,6 +54,9 @@ class CallSettings:
         server_wait_s: how long a call waits for a server to be listed, at most.
         fails_fast: a call ends once it has failed to connect to each server, as in gRPC's
             "wait-for-ready".
+        oneway_max, oneway_bytes_max: the limits of an `Outbox`. Other calls keep half of the places
+            of a connection.
+        close_s: how long a close waits for one-way calls.
     """
 
     __slots__ = ("__dict__", "frame_bytes_max", "intercepted", "request_bytes_max")
@@ -77,6 +80,9 @@ class CallSettings:
         self.timeout_s_max = TIMEOUT_S_MAX
         self.server_wait_s = inf
         self.fails_fast = False
+        self.oneway_max = settings.calls_per_connection_max // 2
+        self.oneway_bytes_max = settings.unsent_bytes_max
+        self.close_s = settings.timeout_s
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -92,6 +98,8 @@ class CallOptions:
         hedged: a second server may get the call too.
         scope: of the handler that makes the call, if the call follows that handler's caller.
         own_timeout_s: the time-out before an inherited deadline shortened it; 0: none did.
+        has_own_timeout: the caller or an interceptor has set it. Otherwise a one-way call has no
+            deadline once it is accepted.
         deadline_s: as the interceptors were given it.
         end: how the call has ended. Kept for interceptors, which may ask for a controller only
             after the call.
@@ -122,6 +130,7 @@ class CallOptions:
     in_broadcast: bool = False
     dependency: Dependency | None = None
     awaited: dict[Any, Any] | None = None
+    has_own_timeout: bool = False
 
     @classmethod
     def defaults(
@@ -238,6 +247,7 @@ def parse_options(
         options.choose_path()
     if timeout_s is not None:
         options.set_timeout(timeout_s)
+        options.has_own_timeout = True
     if idempotent is not None and spec.streams == UNARY:
         options.idempotent = idempotent
     if key is not None:

@@ -51,6 +51,7 @@ def _prepare(options: CallOptions, call: Call) -> Any:
             options.choose_path()
         if call.deadline_s != options.deadline_s:  # the deadline is no longer the inherited one
             options.own_timeout_s = 0.0
+            options.has_own_timeout = True
         options.set_timeout(call.deadline_s - monotonic_s())
     if call.streams_requests:
         return b""

@@ -4,11 +4,11 @@ The first rule that allows another try decides. If none does, the call fails.
 
     rule                                                  counts in `retries_max`
     1. the server has returned the call                   no, it is not a retry at all
-    2. the server lacks the service or the method         yes, but not a proved lack of the service
+    2. the server lacks the service or the method         yes, but see `_after_lack`
     3. the request has not reached a server that is gone  no
     4. the call was recalled from a stopping server       no
     5. the dial has failed, and the call `fails_fast`     no
-    6. the `FailureKind` and the budget allow a retry     yes
+    6. the `FailureKind` and the budget allow a retry     yes, but not for a one-way call
     7. the call waits for a ready server                  no
     8. the method's `StatusRetries` allow a retry         no, they have their own limit
 
@@ -33,6 +33,8 @@ MOVES_MAX = 4
 """How often a call goes to an idle process, which another call may reach first each time."""
 _BACKOFF = BackoffPolicy(first_s=0.005, max_s=0.2)
 """The pauses of rule 6. The first retry of a call has none, except after an overload."""
+_ONEWAY_BACKOFF = BackoffPolicy(first_s=0.005, max_s=2.0)
+"""The pauses of a one-way call. Its `Outbox` ends one early whenever another call has ended."""
 _READY_RETRY_S = 0.05
 """The pause of a call that waits for a ready server, after a try that no server has taken."""
 _RECALLED_RETRY_S = 0.2
@@ -130,6 +132,7 @@ class Terms:
     has_credit: bool = True  # False once the budget has refused a credit for this failure
     throttled: bool = False  # True once the throttle has refused a retry for this failure
     keeps_server: bool = False  # the call has an `OwnedKey`
+    oneway: bool = False
 
 
 class Action(Enum):
@@ -165,6 +168,7 @@ def decide(failure: Failure, history: History, terms: Terms, now_s: float) -> De
             _after_undelivered(failure, history, terms, now_s)
             or _after_recall(failure, history, terms, now_s)
             or _after_failed_dial(failure, history, terms, now_s)
+            or _until_taken(failure, history, terms, now_s)
             or _by_budget(failure, history, terms, now_s)
         )
     decision = decision or _by_call_or_method(failure, history, terms, now_s)
@@ -188,7 +192,7 @@ def _after_lack(
     # A program may ask for a method to learn whether it exists, so that search is short, and does
     # not wait for a registry.
     may_wait = lack.is_service and not servers.is_listed(failure.endpoint)  # as in a cached list
-    if lack.is_service and lack.is_proved:
+    if lack.is_proved and (lack.is_service or terms.oneway):
         # It costs no retry, so the number of servers has to end the search.
         may_repeat = servers.retries_max > 0 and history.refusals <= len(servers.endpoints())
         history = replace(history, refusals=history.refusals + 1)
@@ -262,6 +266,20 @@ def _after_failed_dial(
         may_go_on = now_s < terms.deadline_s and not servers.closed
         if may_go_on and servers.has_untried((*history.tried, failure.endpoint)):
             return _retry(failure, history)
+    return None
+
+
+def _until_taken(failure: Failure, history: History, terms: Terms, now_s: float) -> Decision | None:
+    """Apply rule 6 to a one-way call that has not run: no caller is left who could repeat it."""
+    if not terms.oneway or terms.servers.closed or now_s >= terms.deadline_s:
+        return None
+    kind = kind_of(failure.error, failure.sent)
+    has_missed_server = kind is FailureKind.NEVER_EXECUTED and terms.servers.retries_max > 0
+    if has_missed_server and not history.retries:
+        return _retry(failure, history)
+    if has_missed_server or kind is FailureKind.OVERLOAD:
+        delay_s = _ONEWAY_BACKOFF.delay_s(history.retries + 1, terms.random)
+        return _retry(failure, history, min(delay_s, terms.deadline_s - now_s))
     return None
 
 

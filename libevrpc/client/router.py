@@ -18,6 +18,7 @@ from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import Recall
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.not_served import Refusals
+from libevrpc.client.outbox import Outbox
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import Lock, replaceable
@@ -25,13 +26,10 @@ from libevrpc.net.addresses import Endpoint, identity_in, sibling_of
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.events import IdleProcess
 
 log = get_logger(__name__)
 
-_LOST_LOGGED_EVERY_S = 1.0
-"""How often lost one-way calls are logged, at most."""
 _REFRESH_EVERY_S = 1.0
 """How often the registry is asked for a new list, at most."""
 _PROBE_S = 1.0
@@ -135,7 +133,7 @@ class Router(RouterCore):
             refused the client's token.
         on_change: called on any thread when endpoints or connections have changed.
         client_closed: set when no call is started or retried any more, as `closed` is True then.
-        lost_oneway: for the log of one-way calls that could not be sent.
+        outbox: has the one-way calls that have not ended.
         registry_error: returns why the registry has no endpoint; None: it reports no error.
         refresh: asks the registry for a new list.
         calls: counts the calls outside of handlers, if the registry takes reports of them.
@@ -198,7 +196,7 @@ class Router(RouterCore):
         self._callbacks: dict[tuple[Callable[[], object], threading.Event], None] = {}
         self._probe_at_s = _NEVER_S
         self._refresh_at_s = 0.0
-        self.lost_oneway = Throttle(_LOST_LOGGED_EVERY_S)
+        self.outbox = Outbox()
         self._tags_checked = False
         self._refusals = Refusals()  # All services of a fixed list share one router.
         self.redirects = False

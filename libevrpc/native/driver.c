@@ -196,8 +196,8 @@ PyObject *run_blocking(PyObject *reference, PyObject *const *arguments, size_t c
   if (response) note_end(options, call);
   if (PyErr_Occurred()) Py_CLEAR(response);
   if (!response && !PyErr_Occurred()) {
-    PyObject *given[] = {options, payload, call ? call : Py_None, Py_None, parse_error ? parse_error : Py_None};
-    response = PyObject_Vectorcall(reference, given, 5, NULL);
+    PyObject *given[] = {options, payload, call ? call : Py_None, parse_error ? parse_error : Py_None};
+    response = PyObject_Vectorcall(reference, given, 4, NULL);
   }
   Py_XDECREF(parse_error);
   Py_XDECREF(started);

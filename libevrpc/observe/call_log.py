@@ -45,11 +45,11 @@ class _CallLog:
             self._log.info("reply %s OK%s", self._name_and_time(), size)
 
     def on_no_reply(self, reason: str) -> None:
-        """Log why the server cannot answer; without a reason, that a one-way call was sent."""
+        """Log why the server cannot answer; without a reason, that a one-way call has ended."""
         if reason:
             self._log.warning("no reply %s: %s", self._name_and_time(), one_line(reason))
         else:
-            self._log.info("sent %s", self._name_and_time())
+            self._log.info("ended %s", self._name_and_time())
 
 
 class ClientCallLog(_CallLog):

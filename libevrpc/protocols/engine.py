@@ -53,14 +53,6 @@ class TokenPlace(Enum):
     EACH_REQUEST = auto()  # a proxy may carry several callers on one connection
 
 
-class Oneway(Enum):
-    """What follows a one-way request."""
-
-    NO_REPLY = auto()
-    UNREAD_REPLY = auto()  # the call is done once it is sent; a closing client waits for the reply
-    AWAITED_REPLY = auto()  # a GOAWAY may return the request, so it stays in flight until then
-
-
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Features:
     """What a protocol carries. Code outside of this package asks these, never for a protocol.
@@ -95,7 +87,6 @@ class Features:
     resets: bool = False
     slow_bodies: bool = True
     token: TokenPlace = TokenPlace.EACH_REQUEST
-    oneway: Oneway = Oneway.UNREAD_REPLY
     reply_room_bytes: int = 0
     message_room_bytes: int = 0
     call_buffer_bytes: int = 0

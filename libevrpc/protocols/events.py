@@ -75,10 +75,11 @@ class Request:
         log_id: for logs; 0 when absent.
         compress_type: of the payload.
         token: of the caller; None: it has sent none.
-        oneway: the caller reads no reply.
+        oneway: no caller waits for the result.
         streams: of the stream that it offers, `UNARY` for a raw one; None: it offers none.
         stream_id: of that stream, in the events and methods of its engine.
         state: what the engine needs for the answer.
+        needs_ack: it is one-way, and its client waits for its end and repeats it after a refusal.
     """
 
     engine: Any
@@ -96,6 +97,7 @@ class Request:
     streams: Streams | None = None
     stream_id: int = 0
     state: Any = None
+    needs_ack: bool = False
 
     @property
     def service(self) -> str:

@@ -121,7 +121,8 @@ def test_a_server_whose_loop_was_closed_refuses():
 @pytest.mark.virtual
 def test_a_stop_cancels_the_one_way_call_of_a_client_that_has_left(rpc_serve, caplog):
     served = rpc_serve(handler := AsyncKinds())
-    served.client.stub(KINDS).One.oneway(message(b"wait"), timeout_s=WAIT_S)
+    served.client.timeout_s = 0.05
+    served.client.stub(KINDS).One.oneway(message(b"wait"))
     assert handler.entered.wait(WAIT_S)
     served.client.close()
     wait_until(lambda: not served.server.statistics().connections)

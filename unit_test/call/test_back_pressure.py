@@ -10,6 +10,7 @@ import pytest
 
 from libevrpc import RpcError, StatusCode, inline
 from libevrpc.call import binding
+from libevrpc.protocols.prpc.client import PrpcClient
 from libevrpc.server.calls.limiter import Limiter
 from unit_test.support.rpc import Raw, pool_of
 
@@ -192,7 +193,7 @@ def test_no_one_way_call_is_lost_behind_waiting_inline_calls(world, site, files,
     client, replies = filled(world, site, "inline")
     count = 1500 if wire == "prpc" else 20  # beyond calls_per_connection_max
     for number in range(count):
-        client.oneway("Files.note", number, timeout_s=0.2)
+        client.oneway("Files.note", number)
     assert [each.result() for each in replies] == [PART] * 8
     world.advance(1)
     assert [each for each in files.started if each != "long"] == list(range(count))
@@ -200,7 +201,8 @@ def test_no_one_way_call_is_lost_behind_waiting_inline_calls(world, site, files,
 
 
 @pytest.mark.parametrize("wire", ["prpc"])
-def test_a_one_way_call_has_its_whole_time_after_the_wait(world, site, files, link):
+def test_a_one_way_call_has_its_whole_time_after_the_wait(world, site, files, link, monkeypatch):
+    monkeypatch.setattr(PrpcClient, "cancel", lambda *_: None)  # as a client of 0.5.0
     client, replies = filled(world, site, "inline")
     client.oneway("Files.wait", timeout_s=0.2)
     assert [each.result() for each in replies] == [PART] * 8

@@ -39,9 +39,7 @@ class Wire:
         return call
 
     def oneway(self, **fields):
-        call = new_future(self.connection, oneway=True, **fields)
-        self.connection.send_oneway(call, b"x")
-        return call
+        return self.start(oneway=True, **fields)
 
     def arrive(self, *events):
         self.engine.script += events

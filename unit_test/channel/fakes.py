@@ -5,7 +5,7 @@ from math import inf
 
 from libevrpc.channel.pending import ClientCall
 from libevrpc.net.timers import TimerHeap
-from libevrpc.protocols.engine import ClientEngine, Features, Oneway
+from libevrpc.protocols.engine import ClientEngine, Features
 from libevrpc.protocols.events import MessageLimits
 
 
@@ -46,7 +46,7 @@ class ManualLoop:
 class ScriptedEngine(ClientEngine):
     """Sends requests as they are and a ping as "?". A read yields the events in `script`."""
 
-    features = Features(pings=True, oneway=Oneway.NO_REPLY)
+    features = Features(pings=True, heartbeats=True)
     expiry_prefix = "rpc: "
     silence_hint = " (wrong protocol?)"
     takes_frames = False

@@ -10,7 +10,6 @@ import pytest
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.errors import Errno, ProtocolError
 from libevrpc.net.asyncio_bridge import AsyncioLoop
-from libevrpc.protocols.engine import Oneway
 from libevrpc.protocols.events import (
     Broken,
     GoAway,
@@ -122,14 +121,6 @@ def test_a_call_that_is_given_up_is_withdrawn_and_its_server_checked(world, wire
     assert (len(wire.downs), wire.connection.down) == (1, None)
 
 
-def test_a_one_way_call_that_expires_during_the_dial_counts_as_lost(world, wire):
-    call = wire.oneway(timeout_s=1)
-    world.advance(3)
-    text = "rpc: deadline reached, no reply from peer:1"
-    assert call.failure == CallFailure(Errno.TIMED_OUT, text, sent=False)
-    assert wire.downs == []
-
-
 @pytest.mark.parametrize("ending", ["cancel", "close", "connect"])
 def test_a_queued_request_is_freed(wire, ending):
     frame = memoryview(b"x")
@@ -160,15 +151,13 @@ def test_an_ended_connection_leaves_no_timer(world, wire, loop, connected):
     assert loop.name not in world.wakeups_within(60)
 
 
-@pytest.mark.parametrize("oneway", Oneway)
-def test_a_one_way_call_stays_in_flight_only_if_it_could_be_returned(wire, oneway):
+def test_a_one_way_call_stays_in_flight_until_its_reply(wire):
     early = wire.oneway()
-    wire.connect(oneway=oneway)
-    late = new_future(wire.connection, oneway=True)
-    is_done = oneway is not Oneway.AWAITED_REPLY
-    assert wire.connection.send_oneway(late, b"y") is is_done
-    assert [(call.done, call.failure) for call in (early, late)] == [(is_done, None)] * 2
-    assert wire.received() == b"xy"
+    wire.connect()
+    late = wire.oneway()
+    assert wire.received() == b"xx"
+    wire.arrive(Reply(late.correlation_id, 0, "", b""))
+    assert (early.done, late.done) == (False, True)
 
 
 @pytest.mark.parametrize("pings", [False, True])

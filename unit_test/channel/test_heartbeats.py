@@ -160,15 +160,11 @@ def test_the_loop_reads_after_a_whole_interval_without_new_calls(watched):
     assert not watched.loop.timers
 
 
-@pytest.mark.parametrize("kind", ["one-way", "awaited"])
 @pytest.mark.parametrize("last_read_s", [0.0, 0.001])
-def test_the_loop_reads_for_busy_callers_only_if_they_do_not(watched, kind, last_read_s):
+def test_the_loop_reads_for_busy_callers_only_if_they_do_not(watched, last_read_s):
     watched.launched = 1
     watched.last_read_s = last_read_s
-    if kind == "awaited":
-        watched.awaited[1] = object()
-    else:
-        watched.heartbeats.sent_oneway = True
+    watched.awaited[1] = object()
     watched.heartbeats.check_soon()
     watched.loop.advance(0.05)
     assert watched.loop_reads == (last_read_s == 0)

@@ -57,8 +57,8 @@ def interrupt() -> Iterator[Callable[[Callable[[], object]], None]]:
 
 
 def test_a_waiter_becomes_the_reader_when_the_reader_leaves(ends: Ends) -> None:
-    ends.connection.connected(ends.near)
-    assert ends.oneway(b"hi") is None
+    ends.connect()
+    assert ends.send(b"hi") is None
     assert ends.far.recv(10) == b"hi"
     calls = [ends.call(), ends.call()]
     threads = [threading.Thread(target=ends.connection.run, args=(call, b"x")) for call in calls]
@@ -77,8 +77,8 @@ def test_interrupted_caller_is_not_made_the_reader(
     ends: Ends, interrupt: Callable[..., None], place: str
 ) -> None:
     connection = ends.connection
-    connection.connected(ends.near)
-    assert ends.oneway(b"hi") is None
+    ends.connect()
+    assert ends.send(b"hi") is None
     assert ends.far.recv(10) == b"hi"
     other = ends.call()
     reader = threading.Thread(target=connection.run, args=(other, b"1"))

@@ -78,11 +78,8 @@ def started(
 ) -> tuple[ClientCall, threading.Event]:
     done = threading.Event()
     call = ClientCall(connection.next_id(), time.monotonic() + timeout_s, lambda _: done.set())
-    if oneway:
-        call.oneway = True
-        assert not connection.send_oneway(call, ASKED)
-    else:
-        connection.start(call, ASKED)
+    call.oneway = oneway
+    connection.start(call, ASKED)
     return call, done
 
 
@@ -410,7 +407,7 @@ def test_a_path_without_resets_is_refused(line: Line) -> None:
     assert "use wire=prpc" in failure.text
 
 
-def test_a_oneway_request_is_done_when_it_is_sent(line: Line) -> None:
+def test_a_drain_waits_for_the_reply_to_a_one_way_request(line: Line) -> None:
     release = threading.Event()
     seen: list[bytes] = []
 
@@ -422,15 +419,14 @@ def test_a_oneway_request_is_done_when_it_is_sent(line: Line) -> None:
     with Peers(quiet) as peers:
         connection = line.to(peers.address)
         call, done = started(connection, oneway=True)
-        assert done.wait(WAIT_S)
-        assert call.done
-        assert call.reply is None
-        assert call.failure is None
         wait_until(lambda: seen == [ASKED])
         connection.drain_oneway(0.01)  # the server has not closed it
+        assert not call.done
         release.set()
         connection.drain_oneway(WAIT_S)
         assert not connection.exchanges
+        assert done.wait(WAIT_S)
+        assert call.failure is None
     lost, done = started(connection, oneway=True)
     assert done.wait(WAIT_S)
     assert lost.failure is not None

@@ -1,6 +1,5 @@
 """Each step of a connection for one call, with a fake loop, dialer and transport."""
 
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -9,7 +8,6 @@ from libevrpc.channel import short_connections
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
-from libevrpc.protocols.events import MessageLimits
 from unit_test.channel.fakes import ManualLoop, failed
 from unit_test.support.channel import LIMITS
 
@@ -29,7 +27,7 @@ class FakeTransport:
     def start(self, owner):
         self.owner = owner
 
-    def send(self, frame):
+    def send(self, frame, sender):
         return True
 
     def close(self, reason="closed"):
@@ -143,18 +141,6 @@ def test_one_way_calls_count_until_their_deadline_if_the_server_does_not_close(s
     scene.assert_empty()
 
 
-@pytest.mark.parametrize("order", ["little", "big"])
-def test_a_one_way_call_keeps_its_socket_only_if_the_server_will_close_it(scene, order):
-    scene.connection.order = order
-    scene.start(oneway=True)
-    transport = scene.accept()
-    transport.owner.on_bytes(b"\0")
-    assert transport.closed == (order == "big")
-    transport.owner.on_eof()
-    assert not scene.connection.counted
-    scene.assert_empty()
-
-
 def test_a_reply_with_a_length_must_be_complete(scene):
     scene.connection.order = "big"
     call = scene.start()
@@ -192,11 +178,3 @@ def test_closing_leaves_no_socket_dial_or_timer(scene):
     assert failed(connecting) == (Errno.CLOSED, False)
     assert transport.released
     assert (scene.connects, len(scene.loop.timers)) == ([], 0)
-
-
-def test_the_reply_to_a_one_way_call_is_dropped_whatever_its_length(scene):
-    scene.connection.options = replace(LIMITS, limits=MessageLimits(body_bytes_max=1))
-    scene.start(oneway=True)
-    transport = scene.accept()
-    transport.owner.on_bytes(b"too long")
-    assert not transport.closed

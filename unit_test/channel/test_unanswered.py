@@ -3,7 +3,6 @@
 import pytest
 
 from libevrpc.errors import Errno, StatusCode
-from libevrpc.protocols.engine import Oneway
 from libevrpc.protocols.events import BOTH_STREAMS, UNARY, MessagesLost, Reply, StreamOpened
 
 pytestmark = pytest.mark.virtual
@@ -118,17 +117,12 @@ def test_ordinary_requests_are_not_waited_for(world, wire):
     assert wire.connection.down.errno == Errno.STOPPING
 
 
-@pytest.mark.parametrize("lacking", ["bytes", "reply"])
-def test_a_retired_connection_keeps_checking_its_one_way_requests(world, wire, lacking):
-    wire.connect()
-    wire.oneway()
-    if lacking == "reply":
-        wire.received()
-        wire.engine.unread_replies = 1
+def test_a_retired_connection_keeps_checking_the_bytes_of_its_streams(world, wire):
+    Stream(wire)._end_()
+    wire.connection.cancel(wire.start())
     wire.connection.retire()
     world.advance(0.22)
     assert wire.connection.down is None
-    wire.engine.unread_replies = 0
     wire.received()
     world.advance(0.05)
     assert (wire.connection.down.errno, wire.connection.down.sent) == (Errno.STOPPING, False)
@@ -171,8 +165,8 @@ def test_the_time_spent_on_other_servers_shortens_a_stall(world, wire, caplog):
 
 @pytest.mark.parametrize("delivered", [False, True])
 def test_an_ended_connection_warns_unless_it_was_retired_after_delivery(wire, caplog, delivered):
-    wire.connect()
-    wire.oneway()
+    Stream(wire)._end_()
+    wire.connection.cancel(wire.start())
     if delivered:
         wire.received()
     wire.connection.retire()
@@ -195,13 +189,14 @@ def test_beside_other_calls_a_drain_pings_and_keeps_the_connection(world, wire, 
 
 
 @pytest.mark.parametrize("ending", ["reply", "close", "none"])
-def test_a_drain_waits_for_replies_that_no_call_reads(world, wire, after, caplog, ending):
-    wire.connect(oneway=Oneway.UNREAD_REPLY)
-    wire.oneway()
+def test_without_heartbeats_a_drain_waits_for_the_replies(world, wire, after, caplog, ending):
+    wire.connect(heartbeats=False)
+    call = wire.oneway()
     wire.start()
-    wire.engine.unread_replies = 2
+    wire.received()
     if ending == "reply":
-        after(0.1, setattr, wire.engine, "unread_replies", 1)
+        wire.engine.script.append(Reply(call.correlation_id, 0, "", b""))
+        after(0.1, wire.far.send, b".")
     elif ending == "close":
         after(0.1, wire.far.close)
     with world.takes(0.2 if ending == "none" else 0.1, WITHIN_S):

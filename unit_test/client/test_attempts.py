@@ -214,10 +214,13 @@ def test_a_hedge_needs_a_running_try_and_another_server():
     assert not play.attempts.may_hedge(START_S + 2.0)
 
 
-@pytest.mark.parametrize(("failure", "step"), [(None, Reply), (BROKEN, Reply), (UNSENT, Retry)])
-def test_a_one_way_call_is_retried_only_if_it_was_not_sent(failure, step):
-    play = Play(oneway=True, idempotent=True)
-    assert type(play.end(failure)) is step
+@pytest.mark.parametrize(
+    ("outcome", "step"),
+    [(SEVEN, Reply), (BROKEN, RpcError), (RAISED, RpcError), (UNSENT, Retry), (BUSY, Retry)],
+)
+def test_a_one_way_call_is_retried_only_if_it_has_not_run(outcome, step):
+    play = Play(oneway=True)
+    assert type(play.end(outcome)) is step
     assert play.in_flight == 0
 
 
@@ -397,7 +400,7 @@ def test_dials_and_streams_are_no_latency(is_open, stream, latency_s, waited_s):
 
 @pytest.mark.parametrize(
     ("kind", "latency_s", "waited_s"),
-    [({}, 9.0, 9.0), ({"oneway": True}, 0.0, 0.0), ({"stream": fake_stream(True)}, 0.0, 0.5)],
+    [({}, 9.0, 9.0), ({"stream": fake_stream(True)}, 0.0, 0.5)],
 )
 def test_a_server_is_blamed_only_for_the_time_that_it_was_awaited(kind, latency_s, waited_s):
     late = CallFailure(Errno.TIMED_OUT, "late", sent=False)
@@ -484,9 +487,16 @@ def test_a_stream_is_retried_only_until_it_is_connected():
     assert Play(stream=fake_stream(False)).end(SEVEN).code is StatusCode.FAILED_PRECONDITION
 
 
-def test_a_one_way_call_ignores_errors_unless_its_server_is_stopping():
-    assert type(Play(oneway=True).end(RAISED)) is Reply
-    assert Play(oneway=True, cached=True, retries_max=0).end(STOPPING) == AT_ONCE
+def test_the_refusal_of_a_one_way_call_does_not_count_against_its_server():
+    play = Play(oneway=True)
+    failed = spy(play.router, "failed")
+    play.end(BUSY)
+    failed.assert_not_called()
+
+
+def test_a_one_way_call_ignores_an_invalid_result_and_leaves_a_cached_server():
+    assert type(Play(oneway=True).end(Reply(1, Errno.BAD_RESPONSE, "too long", b""))) is Reply
+    assert Play(oneway=True, cached=True).end(STOPPING) == AT_ONCE
 
 
 def test_a_peer_that_breaks_the_protocol_is_unavailable_for_grpcio():

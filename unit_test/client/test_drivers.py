@@ -7,10 +7,11 @@ import pytest
 
 from libevrpc import RpcError, StatusCode, native
 from libevrpc.client import drivers
-from libevrpc.client.drivers import send_oneway, start_future, when_over
+from libevrpc.client.drivers import send_oneway, start_future, start_oneway, when_over
 from libevrpc.client.future import Completion
 from libevrpc.errors import Errno
-from unit_test.client.fakes import BUSY, ONE, RAISED, SEVEN, UNSENT, FakeChannel, Rig
+from libevrpc.net.addresses import Endpoint
+from unit_test.client.fakes import BUSY, ONE, RAISED, SEVEN, UNSENT, Rig
 
 
 @pytest.fixture
@@ -166,29 +167,21 @@ def test_only_long_conversions_leave_the_loop(
     assert future.result(0.0) == size
 
 
-def test_a_one_way_call_that_leaves_at_once_is_reported_once(rig):
+def test_a_one_way_call_waits_while_its_server_has_all_that_the_registry_allows(rig):
+    rig.list(Endpoint("127.0.0.1", 1, limit=1))
+    first, second = (start_oneway(rig.new_options(), b"[]") for _ in range(2))
+    assert (first.done(), second.done()) == (True, False)
+    rig.answer(SEVEN)
+    assert second.result(0.0) is None
+    rig.answer(SEVEN)
+
+
+def test_a_one_way_call_is_retried_in_the_background(rig, caplog):
     send_oneway(rig.new_options(), b"[]")
-    (call,) = rig.calls
-    assert (call.oneway, call.on_done, rig.in_flight) == (True, None, 0)
-
-
-def test_a_one_way_call_is_retried_in_the_background(rig, monkeypatch, caplog):
-    with monkeypatch.context() as patch:
-        patch.setattr(FakeChannel, "starts_open", False)
-        send_oneway(rig.new_options(), b"[]")
+    assert rig.answer(UNSENT).oneway
     assert rig.in_flight == 1
-    rig.answer(UNSENT)
-    assert (len(rig.calls), rig.in_flight, caplog.messages) == (1, 0, [])
-
-
-def test_lost_one_way_calls_are_logged_once_a_second(rig, monkeypatch, caplog):
-    monkeypatch.setattr(FakeChannel, "starts_open", False)
-    rig = Rig((ONE,), retries_max=0, clock=rig.clock)
-    for _ in range(3):
-        send_oneway(rig.new_options(), b"[]")
-        rig.answer(UNSENT)
-        rig.clock.advance(0.6)
-    assert caplog.messages == [f"one-way calls lost count={n} last=Foo.x: refused" for n in (1, 2)]
+    rig.answer(SEVEN)
+    assert (rig.calls, rig.in_flight, caplog.messages) == ([], 0, [])
 
 
 def test_an_action_runs_at_the_deadline_and_at_the_close(rig):

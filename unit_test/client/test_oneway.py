@@ -1,16 +1,13 @@
-"""One-way calls: sent once there is a connection, retried while unsent, logged when lost."""
+"""One-way calls: sent once there is a connection, retried while unsent, logged when they fail."""
 
 import logging
 import queue
-import socket
-import threading
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from libevrpc import Balancer, EndpointState, RpcClient, RpcError, RpcServer
-from libevrpc.protocols.events import Request
 from unit_test.client.test_cached_endpoints import cache, center, client_at, dead, foo_map
 from unit_test.registry.fake_center import FakeCenter
 from unit_test.support.channel import Fake
@@ -76,7 +73,7 @@ def test_lost_calls_are_counted_in_the_log(caplog: pytest.LogCaptureFixture) -> 
         wait_until(lambda: caplog.records)
         for _ in range(20):
             client.oneway("Foo.add", 1)
-    assert "one-way calls lost count=1 last=Foo.add: " in caplog.records[0].message
+    assert "one-way calls failed count=1 last=Foo.add: " in caplog.records[0].message
     assert "Connection refused" in caplog.records[0].message
     assert len(caplog.records) <= 3
 
@@ -96,44 +93,22 @@ def test_a_deadline_that_has_passed_raises(serving: Serving) -> None:
 
 
 @pytest.mark.slow
-def test_a_full_send_buffer_raises(fake: Callable[..., Fake]) -> None:
-    asked = threading.Event()
-    release = threading.Event()
-
-    def stuck(sock: socket.socket, event: Request) -> None:
-        asked.set()
-        release.wait(WAIT_S)
-
-    server = fake(stuck)
-    with RpcClient(server.address, unsent_bytes_max=1024, retries_max=0) as client:
-        client.oneway("Foo.add", 1)
-        assert asked.wait(WAIT_S)
-
-        def flood() -> None:
-            for _ in range(200):
-                client.oneway("Foo.add", b"x" * 1_000_000)
-
-        with pytest.raises(RpcError, match="too much is waiting to be sent") as caught:
-            flood()
-        assert caught.value.errno == 1011
-        release.set()
-
-
-@pytest.mark.slow
 def test_calls_wait_for_a_dial_and_leave_in_order(fake: Callable[..., Fake]) -> None:
     server = fake(lambda sock, event: None)
-    with RpcClient(server.address) as client:
+    with RpcClient(server.address, timeout_s=0.1) as client:
         for number in range(30):
             client.oneway("Foo.add", number)
         wait_until(lambda: len(server.requests) == 30)
     assert [each.payload for each in server.requests] == [bytes([0x91, n]) for n in range(30)]
-    assert all(each.user_fields and "evrpc-oneway" in each.user_fields for each in server.requests)
+    assert all(
+        each.user_fields and "evrpc-oneway-ack" in each.user_fields for each in server.requests
+    )
 
 
 @pytest.mark.slow
 def test_a_client_that_closes_logs_what_it_could_not_send(caplog: pytest.LogCaptureFixture) -> None:
     with full_queue() as port:
-        client = RpcClient(f"127.0.0.1:{port}", connect_timeout_s=WAIT_S)
+        client = RpcClient(f"127.0.0.1:{port}", connect_timeout_s=WAIT_S, timeout_s=0.1)
         client.oneway("Foo.add", 1)
         client.close()
     assert "one-way calls lost count=1" in caplog.text

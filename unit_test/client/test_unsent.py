@@ -168,14 +168,3 @@ def test_a_call_that_meets_the_end_before_it_is_written_was_not_sent(
     ends.connection.run(call, b"x")
     assert call.failure is not None
     assert not call.failure.sent
-
-
-def test_a_oneway_request_that_was_refused_whole_counts_as_unsent(ends: Ends) -> None:
-    call, done = ends.future()
-    call.oneway = True
-    assert not ends.connection.send_oneway(call, b"x")
-    ends.far.close()
-    ends.connection.connected(ends.near)
-    assert done.wait(WAIT_S)
-    assert call.failure is not None
-    assert not call.failure.sent

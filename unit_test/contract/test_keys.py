@@ -361,7 +361,7 @@ def test_a_one_way_call_runs_once_and_outlives_its_connection(quick_way):
         return text
 
     with quick_way.site.counting(calls=1):
-        with quick_way.site.new_client(quick_way.protocol) as client:
+        with quick_way.site.new_client(quick_way.protocol, timeout_s=0.05) as client:
             getattr(client.stub(MESSAGES), quick_way.handler).oneway(request("hi"))
             assert entered.wait(WAIT_S)
         closed.set()

@@ -270,7 +270,7 @@ def test_a_one_way_call_outlives_its_connection(way):
         seen.put((gone.wait(WAIT_S), controller.cancelled))
         return text
 
-    with way.site.new_client(way.protocol) as client:
+    with way.site.new_client(way.protocol, timeout_s=0.05) as client:
         getattr(client.stub(MESSAGES), way.handler).oneway(request("hi"))
         assert entered.wait(WAIT_S)
     assert seen.get(timeout=WAIT_S) == (True, False)
@@ -280,8 +280,8 @@ def test_a_one_way_call_outlives_its_connection(way):
 def test_a_stream_that_is_called_one_way_ends_with_its_connection(site):
     entered, seen = threading.Event(), queue.SimpleQueue()
     site.behaviour = lambda _, context: entered.set() or seen.put(context.wait_cancelled(WAIT_S))
-    with site.new_client("grpc") as client:
-        client.oneway("Values.Stream", "hi", timeout_s=10 * WAIT_S)  # a deadline would cancel too
+    with site.new_client("grpc", timeout_s=0.05) as client:
+        client.oneway("Values.Stream", "hi")
         assert entered.wait(WAIT_S)
     assert seen.get(timeout=2 * WAIT_S) is True
 

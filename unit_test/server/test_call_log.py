@@ -66,9 +66,10 @@ def test_plain_objects_futures_and_one_way_calls_are_logged_too(serve: Serve, li
     assert client.call("Foo.add", 1, 2) == 3
     assert client.future("Foo.add", 1, 2).result(WAIT_S) == 3
     client.oneway("Foo.add", 1, 2)
+    lines("client", 6)
     assert client.broadcast("Foo.add", 1, 2) == {serving.address: 3}
     kinds = [each.split()[1] for each in lines("client", 8)]
-    assert kinds == ["request", "reply", "request", "reply", "request", "sent", "request", "reply"]
+    assert kinds == ["request", "reply", "request", "reply", "request", "ended", "request", "reply"]
     kinds = [each.split()[1] for each in lines("server", 8)]
     assert sorted(kinds) == ["reply"] * 4 + ["request"] * 4
 

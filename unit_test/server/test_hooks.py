@@ -205,7 +205,8 @@ def test_handlers_that_are_cancelled_clean_up_before_the_stop_hooks(monkeypatch)
     events = []
     monkeypatch.setattr(threads, "_JOIN_S", 0.5)
     with testing.serve(Endless(events)) as served:
-        served.client.oneway("Endless.job", timeout_s=600)
+        served.client.timeout_s = 0.05
+        served.client.oneway("Endless.job")
         wait_until(lambda: "begins" in events)
     assert events[2:] == ["cleans up", "plain closes"]
 

@@ -67,11 +67,14 @@ def counts_of(server):
 @pytest.mark.parametrize("method", ["plain", "batched", "awaited"])
 @pytest.mark.parametrize("closes", [False, True])
 def test_a_stop_runs_every_one_way_call(world, jobs, caplog, method, closes):
+    jobs.client.timeout_s = 1
     for _ in range(10):
         jobs.client.oneway(f"Jobs.{method}", 2)
-    world.advance(1)
     if closes:
-        jobs.client.close()
+        jobs.client.close()  # It waits for 1 s.
+        caplog.clear()
+    else:
+        world.advance(1)
     with world.takes(20 - 1, within_s=0.05):
         jobs.server.stop(30)
     assert (jobs.done, caplog.text) == ([2] * 10, "")
@@ -112,9 +115,11 @@ def test_a_stop_does_not_wait_a_second_time_for_a_handler_whose_caller_has_left(
 def test_a_deferred_one_way_call_expires_although_its_connection_has_closed(world, jobs):
     jobs.client.oneway("Jobs.plain", 3, timeout_s=1)
     jobs.client.oneway("Jobs.forgets", timeout_s=1)
+    jobs.client.timeout_s = 0.01  # for which the close waits
+    jobs.client.oneway("Jobs.plain", 0)
     jobs.client.close()
     world.advance(4)
-    assert (len(jobs.done), counts_of(jobs.server)) == (2, (0, 1))
+    assert (len(jobs.done), counts_of(jobs.server)) == (3, (0, 1))
     world.advance(3)
     assert counts_of(jobs.server) == (0, 0)
 
@@ -130,7 +135,7 @@ def test_a_drain_waits_for_all_work(world, jobs):
 def test_a_handler_that_stops_its_server_waits_only_for_the_other_work(world, rpc_serve):
     jobs = Jobs()
     jobs.server = rpc_serve(jobs).server
-    with RpcClient(jobs.server.address) as client:
+    with RpcClient(jobs.server.address, timeout_s=0.01) as client:
         client.future("Jobs.plain", 8, timeout_s=1)
         world.advance(2)
         client.oneway("Jobs.stop")
@@ -141,10 +146,12 @@ def test_a_handler_that_stops_its_server_waits_only_for_the_other_work(world, rp
 def test_a_stop_logs_exactly_the_work_that_it_cuts_off_and_starts_none_of_it_later(
     world, jobs, caplog
 ):
+    jobs.client.timeout_s = 0.01
     for _ in range(10):
         jobs.client.oneway("Jobs.plain", 2)
     jobs.client.oneway("Jobs.awaited", 30)
-    world.settle()
+    jobs.client.close()
+    caplog.clear()
     with world.takes(2 + 5 + 1, within_s=0.05):
         jobs.server.stop(2)
     world.advance(30)

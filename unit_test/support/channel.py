@@ -132,11 +132,12 @@ class Ends:
         self.connection.connected(self.near)
         wait_until(lambda: self.connection.open)
 
-    def oneway(self, frame: bytes) -> CallFailure | None:
-        """Send a one-way request; return why it has failed."""
-        call, done = self.future()
-        call.oneway = True
-        assert self.connection.send_oneway(call, frame) or done.wait(WAIT_S)
+    def send(self, frame: bytes) -> CallFailure | None:
+        """Send a request, and leave no call in flight; return why it was refused."""
+        call, _ = self.future()
+        self.connection.start(call, frame)
+        if self.connection.pending.take(call):
+            self.connection.pending.forget(call)
         return call.failure
 
     def call(self, timeout_s: float = WAIT_S) -> ClientCall:

@@ -60,7 +60,7 @@ from libevrpc.protocols.http.call_mapping import compression_of
 from libevrpc.protocols.http2.fields import Section, malformation
 from libevrpc.protocols.http2.frames import NUMBER_MAX, ErrorCode
 from libevrpc.protocols.http2.hpack import Field, encode_fields
-from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
+from libevrpc.protocols.prpc.codec import ONEWAY_ACK_FIELD, ONEWAY_FIELD
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 from libevrpc.protocols.windows import Windows
 
@@ -154,6 +154,7 @@ def _further_headers(compress_type: int, user_agent: str, oneway: bool) -> bytes
         "grpc-encoding": ENCODINGS[compress_type] if compress_type else "",
         "user-agent": header_value(user_agent),
         ONEWAY_FIELD: "1" if oneway else "",
+        ONEWAY_ACK_FIELD: "1" if oneway else "",
     }
     return encode_fields([field for field in fields.items() if field[1]])
 

@@ -9,7 +9,7 @@ from libevrpc.encoding.buffers import MessageBuffer, new_buffer, place_in
 from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.errors import STATUS_ERRNO_BASE, RpcError, StatusCode
 from libevrpc.net.pieces import Frame
-from libevrpc.protocols.engine import STREAM_UNSENT_BYTES, Features, Oneway
+from libevrpc.protocols.engine import STREAM_UNSENT_BYTES, Features
 from libevrpc.protocols.events import Message, MessageLimits, Writable
 from libevrpc.protocols.grpc.flow import GRANT_BYTES, FlowCall, GrpcFlow
 from libevrpc.protocols.grpc.headers import write_metadata
@@ -28,7 +28,6 @@ FEATURES = Features(
     streams=True,
     pings=True,
     pongs=True,
-    oneway=Oneway.AWAITED_REPLY,
     call_buffer_bytes=STREAM_UNSENT_BYTES,  # each call has its own buffer, apart from slow streams
 )
 

@@ -15,7 +15,7 @@ from libevrpc.protocols.grpc.headers import CONTENT_TYPES, USUAL, invalid_keys, 
 from libevrpc.protocols.grpc.incoming import RESPONSE_HEADS, IncomingCall, response_head
 from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, grpc_timeout_ms_of
 from libevrpc.protocols.http2.hpack import Field
-from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
+from libevrpc.protocols.prpc.codec import ONEWAY_ACK_FIELD, ONEWAY_FIELD
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 
 _NO_TOKEN = MissingMethod(Errno.UNAUTHENTICATED, "the token is not one of this server's")
@@ -82,7 +82,9 @@ def read_request(
         return RpcError(StatusCode.INTERNAL, "grpc-timeout must be like 1500m")
     request = new_request(engine, call, content_type)
     request.timeout_ms = timeout_ms
-    request.oneway = ONEWAY_FIELD in headers
+    if ONEWAY_FIELD in headers:
+        request.oneway = True
+        request.needs_ack = ONEWAY_ACK_FIELD in headers
     return request
 
 

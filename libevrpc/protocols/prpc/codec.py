@@ -76,6 +76,9 @@ _META_SIZE_AT: Final = 8
 META_ROOM_BYTES: Final = 4096
 """Part of a body limit that senders leave to the meta."""
 ONEWAY_FIELD: Final = "evrpc-oneway"
+"""Marks the one-way calls of gRPC, and those of release 0.5.0, which get no reply over PRPC."""
+ONEWAY_ACK_FIELD: Final = "evrpc-oneway-ack"
+"""Marks a one-way call that gets a reply. A server without this rule runs an ordinary call."""
 LOOSE_PARTS_MAX: Final = 1024
 """Pieces of an incomplete frame kept apart; more are joined, which bounds the cost of tiny ones."""
 _REPLY_BEGINS: Final = b"\x12\x00\x20"
@@ -691,7 +694,7 @@ class PrpcEncoder(EncoderCore):
         """Encode any request."""
         extras = extras or _NO_EXTRAS
         if extras.oneway:
-            fields = {**(fields or {}), ONEWAY_FIELD: "1"}
+            fields = {**(fields or {}), ONEWAY_ACK_FIELD: "1"}
             if extras == _ONLY_ONEWAY:
                 return self.encode(correlation_id, payload, timeout_ms, fields, None)
         offer = None if extras.streams is None else stream_settings(correlation_id, extras.streams)

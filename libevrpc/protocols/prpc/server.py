@@ -57,10 +57,10 @@ from libevrpc.protocols.prpc.extensions import (
     hello_field,
     idle_field,
     is_from_our_client,
-    is_oneway,
     late_field,
     read_fragments_id,
     read_hello,
+    read_oneway,
 )
 from libevrpc.protocols.prpc.meta import RpcMeta, StreamFrameMeta
 from libevrpc.protocols.prpc.streams import CLOSE, DATA, FEEDBACK, RST, PrpcEngine, StreamState
@@ -140,7 +140,7 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
                 is_own = read_fragments_id(fields) == request.correlation_id
                 if is_own and is_from_our_client(request):
                     self._fragments_id = request.correlation_id
-            request.oneway = is_oneway(request)
+            read_oneway(request, fields)
             for key in {key for key in fields if key.startswith(OWN_PREFIX)} - CONDITION_FIELDS:
                 del fields[key]
         if (offer := request.state) is None:
@@ -262,7 +262,9 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         call_id = request.correlation_id
         frame: Frame
         if request.oneway and request.state is None:
-            return
+            if not request.needs_ack:
+                return
+            outcome = outcome if isinstance(outcome, RpcError) else b""
         if isinstance(outcome, RpcError):
             fields = {**outcome.details, STATUS_FIELD: str(int(outcome.code))}
             if outcome.origin:

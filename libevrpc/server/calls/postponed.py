@@ -5,7 +5,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from libevrpc.protocols.engine import Oneway
 from libevrpc.server.calls.call import ServerCall
 
 CALL_BYTES: Final = 4096
@@ -40,8 +39,8 @@ class Postponed:
         request = call.request
         # An inline call ends before any later request of its connection starts.
         waits = self._has_inline or (request.head.name in self.methods and not request.oneway)
-        # Over gRPC, a client cancels a one-way call at its deadline, and does not tell its caller.
-        if not waits or (request.oneway and request.engine.features.oneway is Oneway.AWAITED_REPLY):
+        # Over gRPC, a client of 0.5.0 cancels a one-way call at its deadline, and logs nothing.
+        if not waits or (request.oneway and not request.engine.features.heartbeats):
             return False
         if not call.add_end_hook(partial(self._drop, call.number)):
             return False  # it has ended, and its run only releases it

@@ -39,7 +39,7 @@ def test_a_oneway_request_keeps_its_metadata_and_attachment(attachment: bytes) -
     [(_, *fields)] = decode("server", frame)
     request = dict(fields)
     assert (request["payload"], request["attachment"]) == (b"body", attachment)
-    assert request["user_fields"] == {"key": "value", prpc_encode.ONEWAY_FIELD: "1"}
+    assert request["user_fields"] == {"key": "value", prpc_encode.ONEWAY_ACK_FIELD: "1"}
 
 
 def test_plain_reply_says_success_by_an_empty_response() -> None:

@@ -198,10 +198,15 @@ def test_the_adapter_recognizes_both_magics():
 # -- calls --------------------------------------------------------------------------------------
 
 
-def test_a_one_way_call_gets_no_answer():
+def test_a_one_way_call_is_answered_without_its_result():
     pair = Pair()
     request = pair.request(oneway=True)
     assert (request.oneway, request.allows_shortcuts, request.user_fields) == (True, False, {})
+    pair.server.respond(request, b"result")
+    pair.server.respond(request, FAILURE)
+    answers = [(each.payload, each.error_code) for each in pair.to_client()]
+    assert answers == [(b"", 0), (b"", FAILURE.errno)]
+    request.needs_ack = False  # as from a client of 0.5.0
     pair.server.respond(request, FAILURE)
     assert pair.to_client() == []
 
