@@ -4,6 +4,7 @@
 end it. The one that claims `on_end` wins, and stops the other tries and pauses.
 """
 
+import atexit
 import threading
 import weakref
 from collections.abc import Callable, Sized
@@ -20,11 +21,11 @@ from libevrpc.channel.waiting import WAITING_MAX
 from libevrpc.client.attempts import Attempts, Step, Wait
 from libevrpc.client.future import Completion, cancel_error, waited
 from libevrpc.client.options import CallOptions
-from libevrpc.client.outbox import drain_all
 from libevrpc.client.router import Router
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import accelerated
+from libevrpc.net import background_loop
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.pieces import UNSENT
 from libevrpc.net.serial_thread import SerialThread
@@ -37,6 +38,11 @@ log = get_logger(__name__)
 _DECODED_ON_LOOP_BYTES = 4096
 """A longer reply that must be decompressed, or converted from text, is decoded on a thread of its
 own: a loop serves many calls."""
+
+_FLUSH_S = 1.0
+"""How long the exit waits until the servers have read the one-way requests that they received."""
+_oneway_routers: dict[int, weakref.WeakSet[Router]] = {}
+"""The routers with one-way calls, by process. A forked child leaves those of its parent alone."""
 
 OnEnd = Callable[[Any, RpcError | None], object]
 """Gets the response of a call, or its error."""
@@ -115,6 +121,9 @@ def start_oneway(options: CallOptions, payload: Sized) -> Completion[None]:
     Raises:
         RpcError: the request is too long, or no time is left.
     """
+    if background_loop.process not in _oneway_routers:  # a child may lack its parent's hook
+        atexit.register(_drain_at_exit)
+    _oneway_routers.setdefault(background_loop.process, weakref.WeakSet()).add(options.router)
     driver = OnewayDriver(options, payload)
     try:
         driver.start()
@@ -123,8 +132,18 @@ def start_oneway(options: CallOptions, payload: Sized) -> Completion[None]:
         raise
     main = threading.main_thread()
     if threading.current_thread() is main and not main.is_alive():
-        drain_all()  # This is an exit function, and ours may have run before it.
+        _drain_at_exit()  # This is an exit function, and ours may have run before it.
     return driver.accepted
+
+
+def _drain_at_exit() -> None:
+    """Wait for the one-way calls of all clients, as their `close` would."""
+    began_s = monotonic_s()
+    routers = list(_oneway_routers.get(background_loop.process, ()))
+    left = [router for router in routers if not router.outbox.drain(began_s)]
+    until_s = monotonic_s() + _FLUSH_S
+    for router in left:
+        router.drain_oneway(until_s)
 
 
 def start_future(
@@ -407,7 +426,7 @@ class OnewayDriver(LoopDriver):
         size: the bytes that the call keeps for further tries.
     """
 
-    __slots__ = ("_outbox", "accepted", "size")
+    __slots__ = ("_outbox", "accepted", "label", "size")
 
     def __init__(self, options: CallOptions, payload: Sized) -> None:
         super().__init__(options, payload, None, self._on_end)
@@ -415,7 +434,16 @@ class OnewayDriver(LoopDriver):
         self.size = len(payload) + len(options.controller.attachment if options.controller else b"")
         self.accepted: Completion[None] = Completion()
         self.accepted._on_cancel_ = self.cancel
-        self._outbox = options.router.outbox
+        self.label = options.spec.label
+        self._outbox = outbox = options.router.outbox
+        outbox.calls_max, outbox.bytes_max, timeout_s = options.settings.outbox_limits
+        # A program may have changed the `timeout_s` of its client.
+        outbox.timeout_s = timeout_s if options.has_own_timeout else options.timeout_s
+
+    @property
+    def last_error(self) -> RpcError | None:
+        """See `OnewayCall`."""
+        return self.tries().last_error
 
     def start(self) -> None:
         """Begin the first try, or wait for a place until the timeout. Any thread."""
@@ -428,12 +456,12 @@ class OnewayDriver(LoopDriver):
         self._try(self.started_s)
 
     def resume(self) -> None:
-        """End the call's pause early. Any thread."""
+        """See `OnewayCall`. Any thread."""
         if self.pauses and self.pauses[0].end():
             self._loop.post(self._retry)
 
     def let_go(self) -> bool:
-        """Make no further try and log nothing; return False if no server has got the request."""
+        """See `OnewayCall`. Any thread."""
         has_ended = self._claim() is None
         is_sent = any(call.offset != UNSENT for call in self.running.copy())
         if not is_sent:
@@ -455,7 +483,7 @@ class OnewayDriver(LoopDriver):
             self.accepted._settle_(None, None)
 
     def _retry_at(self, event: threading.Event, until_s: float, late: Callable[[], object]) -> None:
-        self._outbox.note_pause(self, self.tries().last_error)
+        self._outbox.note_pause(self)
         super()._retry_at(event, until_s, late)
 
     def _fail_unplaced(self) -> None:

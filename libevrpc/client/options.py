@@ -54,9 +54,8 @@ class CallSettings:
         server_wait_s: how long a call waits for a server to be listed, at most.
         fails_fast: a call ends once it has failed to connect to each server, as in gRPC's
             "wait-for-ready".
-        oneway_max, oneway_bytes_max: the limits of an `Outbox`. Other calls keep half of the places
-            of a connection.
-        close_s: how long a close waits for one-way calls.
+        outbox_limits: the `calls_max`, `bytes_max` and `timeout_s` of an `Outbox`. Other calls keep
+            half of the places of a connection.
     """
 
     __slots__ = ("__dict__", "frame_bytes_max", "intercepted", "request_bytes_max")
@@ -80,9 +79,8 @@ class CallSettings:
         self.timeout_s_max = TIMEOUT_S_MAX
         self.server_wait_s = inf
         self.fails_fast = False
-        self.oneway_max = settings.calls_per_connection_max // 2
-        self.oneway_bytes_max = settings.unsent_bytes_max
-        self.close_s = settings.timeout_s
+        calls_max = settings.calls_per_connection_max // 2
+        self.outbox_limits = calls_max, settings.unsent_bytes_max, settings.timeout_s
 
 
 @dataclass(slots=True, eq=False, repr=False)

@@ -241,3 +241,23 @@ def test_a_decision_leaves_the_throttle_alone():
     throttle = RetryThrottle(4, 0.1)
     decide(RAISED, NEW, terms(policy=replace(BY_STATUS, throttle=throttle)), NOW_S)
     assert [throttle.count_failure(), throttle.count_failure()] == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("failed", "retries", "given", "delay_s"),
+    [
+        (failure(Errno.LIMIT), 1000, {}, pytest.approx(1.5, abs=0.5)),
+        (failure(Errno.LIMIT), 1000, {"deadline_s": NOW_S + 0.25}, 0.25),
+        (failure(Errno.LIMIT), 0, {"deadline_s": NOW_S}, None),
+        (failure(Errno.LIMIT), 0, {"closed": True}, None),
+        (failure(Errno.STOPPING), 0, {"retries_max": 1}, 0.0),
+        (failure(Errno.STOPPING), 1000, {"retries_max": 1}, pytest.approx(1.5, abs=0.5)),
+        (failure(Errno.STOPPING), 0, {}, None),
+        (failure(Errno.EOF), 0, {"retries_max": 1}, None),
+    ],
+)
+def test_a_one_way_call_is_repeated_until_a_server_takes_it(failed, retries, given, delay_s):
+    history = History(retries=retries, counted=retries)
+    decision = decide(failed, history, replace(terms(**given), oneway=True), NOW_S)
+    assert (None if decision.action is Action.FAIL else decision.delay_s) == delay_s
+    assert not decision.takes_credit
