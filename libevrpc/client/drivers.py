@@ -445,6 +445,11 @@ class OnewayDriver(LoopDriver):
         """See `OnewayCall`."""
         return self.tries().last_error
 
+    @property
+    def is_sent(self) -> bool:
+        """See `OnewayCall`."""
+        return any(call.offset != UNSENT for call in self.running.copy())
+
     def start(self) -> None:
         """Begin the first try, or wait for a place until the timeout. Any thread."""
         with self._outbox.lock:  # `resume` must find the pause
@@ -463,7 +468,7 @@ class OnewayDriver(LoopDriver):
     def let_go(self) -> bool:
         """See `OnewayCall`. Any thread."""
         has_ended = self._claim() is None
-        is_sent = any(call.offset != UNSENT for call in self.running.copy())
+        is_sent = self.is_sent
         if not is_sent:
             self._cancel_tries()
         self.accepted._settle_(None, None if is_sent else cancel_error())

@@ -27,6 +27,10 @@ class OnewayCall(Protocol):
     def last_error(self) -> RpcError | None:
         """The error of its latest try that has failed."""
 
+    @property
+    def is_sent(self) -> bool:
+        """True while a server may have the request."""
+
     def resume(self) -> None:
         """End the call's pause early."""
 
@@ -104,14 +108,14 @@ class Outbox:
     def drain(self, began_s: float) -> bool:
         """Wait for the calls until one timeout after `began_s`; return False if any are left.
 
-        Only this process has the calls that a server has refused. For those, the wait goes on for
+        A call that is unsent or was refused would be lost. For those, the wait goes on for
         as long as calls end. On a loop, there is no wait. The calls that are left are logged.
         """
         until_s = began_s + self.timeout_s
         while not wait_for(lambda: not self.placed, until_s - monotonic_s()):
             until_s = self._ended_s + self.timeout_s
-            was_refused = self.paused or any(call.last_error for call in self.placed.copy())
-            if on_any_loop() or not was_refused or monotonic_s() >= until_s:
+            holds_calls = any(call.last_error or not call.is_sent for call in self.placed.copy())
+            if on_any_loop() or not holds_calls or monotonic_s() >= until_s:
                 break
         with self.lock:
             left = list(self.placed)

@@ -229,6 +229,16 @@ def test_a_close_waits_one_timeout_and_leaves_the_rest_to_the_server(
 
 
 @virtual
+def test_a_close_goes_on_waiting_while_unsent_calls_move_up(rpc_serve, mail, caplog):
+    address = rpc_serve(mail, calls_per_connection_max=1).server.address
+    with RpcClient(address, wire="grpc") as client:
+        assert client.call("Mail.count") == 0  # The client learns the limit on streams.
+        for number in range(5):
+            client.oneway("Mail.send", number, 2)
+    assert (mail.done, caplog.text) == (list(range(5)), "")
+
+
+@virtual
 def test_a_close_logs_the_calls_that_no_server_has_taken(world, caplog):
     client = RpcClient(dead_address())
     for number in range(3):
@@ -254,7 +264,7 @@ import atexit, multiprocessing, sys
 from libevrpc import RpcClient
 
 def send(number):
-    client.oneway("Mail.send", number, 0)
+    client.oneway("Mail.send", number, 0.3 * (number == 3))
 
 client = RpcClient(sys.argv[1], timeout_s=30)
 atexit.register(send, 3)
