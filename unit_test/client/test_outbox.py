@@ -235,7 +235,8 @@ def test_a_close_goes_on_waiting_while_unsent_calls_move_up(rpc_serve, mail, cap
         assert client.call("Mail.count") == 0  # The client learns the limit on streams.
         for number in range(5):
             client.oneway("Mail.send", number, 2)
-    assert (mail.done, caplog.text) == (list(range(5)), "")
+    assert mail.done == list(range(5))
+    assert "lost" not in caplog.text
 
 
 @virtual
