@@ -96,14 +96,14 @@ def test_two_calls_do_not_share_the_last_socket_beside_a_oneway_call(race, loop)
             assert len(caller.connection.counted) == 2
 
 
-def test_a_oneway_call_that_begins_during_the_connect_is_done_when_it_is_sent(race, loop):
+def test_a_oneway_call_that_begins_during_the_connect_is_sent_once(race, loop):
     kind = partial(Connection, make_engine=without_hello)
     for _ in race.schedules("channel/connection"):
         near, far = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         with far, closing(Caller(race, loop, kind)) as caller:
             connect = partial(caller.connection.connected, near)
             _, call = race.run(connect, partial(caller.start, oneway=True))
-            assert (call.done, call.failure) == (True, None)
+            assert (call.done, far.recv(100)) == (False, b"request")
 
 
 def test_the_callback_of_a_channel_may_be_removed_while_the_connection_ends(
