@@ -134,7 +134,8 @@ def test_a_forced_fork_warns_of_threads_and_never_shares_a_pool(serve):
     assert call(first, "Model.evaluate", "pool.submit(abs, -1).result()") == 1
     with RpcClient(second) as client:
         error = client.future("Model.evaluate", "pool.submit(abs, -2).result()").exception()
-    assert "another process uses it" in error.text
+    assert error.text[-12:] in program.log
+    assert "another process uses it" in program.log
 
 
 @pytest.mark.slow

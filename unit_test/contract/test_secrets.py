@@ -191,6 +191,7 @@ class Loaded:
 
 RECORD = {"text": "a"}
 ARGUMENTS = {"validator": RECORD, "post_init": RECORD, "decoder": "a", "batch": "a", "load": "a"}
+NO_ARGUMENTS = b"\0\0\0\0\2[]"
 STREAMS = "Places.stream", "Places.stream_result"
 PLACES = [
     "Loaded.load",
@@ -263,6 +264,11 @@ def test_only_the_log_has_a_secret_from_any_place(inner, certificates, tmp_path,
             with pytest.raises(RpcError) as caught:
                 Way(site, protocol, "Worker").call()
             assert not has_mark(repr(vars(caught.value)))
+        as_oneway = {"evrpc-oneway": "1", "content-type": "application/grpc+json"}
+        for place in ("handler", "result"):
+            (link := site._connect("http2")).begin("POST", f"/Places/{place}", as_oneway, NO_ARGUMENTS)
+            assert "grpc-message" in (whole := repr(link.answer()))
+            assert not has_mark(whole)
         with site.new_client("prpc") as client:
             client.call("Places.hooks")
         wait_until(lambda: caplog.text.count("hook of a call failed") == 2)

@@ -670,8 +670,10 @@ class ServerCall(CallCore):
         escapes, label = self.owner.escapes, self.entry.label
         sent = exc if in_reply else self.entry.sent_for(exc)
         if isinstance(sent, RpcError):
-            if sent._reason_ or self._has_lost_caller() or (in_reply and self.request.oneway):
+            if sent._reason_ or self._has_lost_caller():
                 return sent  # It has been logged, or nobody gets it.
+            if in_reply and self.request.oneway:  # It needs no result, so nothing is logged.
+                return RpcError.from_errno(Errno.BAD_RESPONSE, "the result cannot be sent")
             if sent._hop_ is not None:
                 return escapes.of_nested_call(self.entry, sent)
             is_invalid = in_reply or sent.errno == Errno.BAD_RESPONSE  # as a declared one may be
