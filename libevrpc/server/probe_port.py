@@ -12,11 +12,12 @@ from collections.abc import Callable, Sequence
 
 from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.net.listener import Listener, bind_endpoints
+from libevrpc.net.listener import Listener, bind_endpoints, is_loopback
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.http.http1 import HttpConnection
 from libevrpc.protocols.http.messages import HttpFault, HttpHead, HttpLimits, HttpReply
-from libevrpc.server.ports import bound_addresses
+from libevrpc.protocols.http.other_sites import foreign_site, host_of
+from libevrpc.server.ports import bound_addresses, bound_host
 from libevrpc.system import system
 
 log = logging.getLogger(__name__)
@@ -66,6 +67,7 @@ class ProbePort:
             sock.set_inheritable(False)
         sockets = sockets or bind_endpoints([endpoint], lambda *_: None)
         self.descriptors = [sock.fileno() for sock, _ in sockets]
+        self._is_local = all(is_loopback(bound_host(sock)) for sock, _ in sockets)
         self._loop = EventLoop("libevrpc-probes")
         self._listeners = [Listener(*each, self._loop, self._accept) for each in sockets]
         self._loop.start()
@@ -101,6 +103,8 @@ class ProbePort:
         """Return the reply to a request."""
         if head.path not in ("/health", "/health/ready", "/health/live"):
             return HttpReply.text(404, "this port has only /health/live and /health/ready\n")
+        if self._is_local and (site := foreign_site(head, [host_of(self.address)])):
+            return HttpReply.text(403, f"a browser's request for {site}: open this as localhost\n")
         reason = self.why_not_live() if head.path == "/health/live" else self.why_not_ready()
         return HttpReply.text(503 if reason else 200, reason or "ok")
 

@@ -148,7 +148,7 @@ def _http() -> list[bytes]:
         post + b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(_JSON) + _JSON,
         b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n",
         b"GET /debug/services HTTP/1.0\r\n\r\n",
-        b"GET /rpcz?filter=a%20b HTTP/1.1\r\nHost: a\r\nAccept: text/html\r\n\r\n",
+        b"GET /rpcz?filter=a%20b HTTP/1.1\r\nHost: localhost\r\nAccept: text/html\r\n\r\n",
         b"OPTIONS * HTTP/1.1\r\nHost: a\r\n\r\n",
         b"POST /Foo/add HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
         b"grpc-timeout: 100m\r\nContent-Length: 5\r\n\r\n[1,2]",

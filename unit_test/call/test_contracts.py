@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Generic, Protocol, TypedDict, TypeVar
+from typing import Any, ClassVar, Generic, Protocol, TypedDict, TypeVar
 from unittest import mock
 
 import pydantic
@@ -457,13 +457,6 @@ def test_only_undeclared_exceptions_count_against_a_server(
     assert statuses == [StatusCode.UNKNOWN if faulty else StatusCode.NOT_FOUND]
     assert [each == FAILED for each in samples] == [faulty]
     assert ("handler failed" in caplog.text) is faulty
-
-
-def test_a_dependency_of_fastapi_is_reported(caplog):
-    import fastapi
-
-    RpcServer().add_object(echo_service({"own": Annotated[str, fastapi.Depends(str)]})())
-    assert "own: any caller can set the parameter value, because FastAPI's Depends" in caplog.text
 
 
 class Account(pydantic.BaseModel):

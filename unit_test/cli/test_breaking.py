@@ -62,7 +62,7 @@ def in_this_process(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator
     """Import the modules of `tmp_path` here, which saves the start of a process for each."""
 
     def call(command: list[str], **options: Any) -> int:
-        declarations.write_description(command[-2], Path(command[-1]))
+        declarations.write_description(command[-2], Path(command[-1]), None, bool(command[-3]))
         return 0
 
     monkeypatch.setattr(subprocess, "call", call)

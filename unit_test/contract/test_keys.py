@@ -344,10 +344,9 @@ def test_compressed_requests_and_replies_arrive(quick_way):
 
 @pytest.mark.parametrize("protocol", ["http", "http2"])
 def test_headers_of_http_reach_the_owner(site, protocol):
-    site.behaviour = lambda _, controller: controller.metadata["tenant"]
-    assert (
-        site.exchange(protocol, "/Values/Worker", b'["hi"]', {"x-meta-tenant": "blue"}) == b'"blue"'
-    )
+    site.behaviour = lambda _, controller: controller.metadata[key]
+    key, header = ("tenant", "x-meta-tenant") if protocol == "http" else ("baggage", "baggage")
+    assert site.exchange(protocol, "/Values/Worker", b'["hi"]', {header: "blue"}) == b'"blue"'
 
 
 @over(["prpc"], ["Worker", "Async"])

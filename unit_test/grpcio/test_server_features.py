@@ -194,7 +194,8 @@ class Relay:
 
 def test_prpc_and_http_reach_the_same_handlers_and_metrics(site):
     seen = []
-    site.serve(echo_service(), interceptors=[lambda call: seen.append(call.request.request)])
+    interceptors = [lambda call: seen.append(call.request.request)]
+    site.serve(echo_service(), interceptors=interceptors, monitor_pages=True)
     with RpcClient(site.address) as client:
         assert client.stub(ECHO).Echo(request("a")).response == "a"
     answer = over_http(site.address, "POST", "/EchoService/Echo", '{"request": "b"}')
@@ -253,7 +254,7 @@ def test_pages_show_error_texts_only_on_request(site, aio, asked_by, tmp_path, m
     for kind in ("text/plain", "text/html", "application/json"):
         paths = (*pages._monitors_, *pages._routes_, *pages._probes_, "/rpcz?filter=card")
         texts = {path: over_http(site.address, "GET", path, Accept=kind) for path in paths}
-        assert "ABORTED" in texts["/rpcz"]
+        assert ("ABORTED" in texts.get("/rpcz", "")) == (asked_by != "nobody")
         assert ("ABORTED" in texts["/rpcz?filter=card"]) == (asked_by != "nobody")
         assert ("card7" in "".join(texts.values())) == (asked_by != "nobody")
 

@@ -283,7 +283,11 @@ class Gateway:
     def status(self): ...
 
 
-@pytest.mark.parametrize("holder", [types.ModuleType("shop"), types.SimpleNamespace()])
+@pytest.mark.parametrize(
+    "holder",
+    [types.ModuleType(refund.__module__), types.SimpleNamespace()],
+    ids=["module", "namespace"],
+)
 def test_the_functions_of_a_module_or_namespace_are_served(serving, holder, caplog):
     holder.refund, holder.limit, holder.Orders, holder.gateway = refund, 3, Orders, Gateway()
     holder.cached, holder.prepared = functools.cache(refund), functools.partial(refund, 1)

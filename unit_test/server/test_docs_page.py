@@ -308,7 +308,9 @@ def test_in_a_browser(browser, tmp_path):
     (path := tmp_path / "tokens").touch(0o600)
     path.write_text(f"# name: clerk\n{CLERK}\n# name: owner\n{OWNER}\n")
     shop, allow = Shop(), {"läden.Shop.refund": "owner", "*": "*"}
-    with testing.serve(shop, (Echo(), ECHO), token_file=str(path), allow=allow) as served:
+    with testing.serve(
+        shop, (Echo(), ECHO), token_file=str(path), allow=allow, admins="clerk"
+    ) as served:
         assert get(served.address, "/docs")[0] == 401
         browser.get(f"http://user:{CLERK}@{served.address}/docs")
         check_calls(browser)

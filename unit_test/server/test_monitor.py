@@ -150,7 +150,7 @@ def test_slow_pages_and_readers_block_no_loop(rpc_serve, monkeypatch):
 
     served.server.pages._monitors_["/long"] = MonitorPage(page)
     with closing(Raw(served.address).sock) as sock:
-        sock.sendall(b"GET /long HTTP/1.1\r\nHost: a\r\n\r\n" * 20)
+        sock.sendall(b"GET /long HTTP/1.1\r\nHost: localhost\r\n\r\n" * 20)
         wait_until(lambda: made)
         assert served.client.call("Work.run", 0) == 0
         gate.set()

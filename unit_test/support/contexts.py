@@ -15,7 +15,7 @@ def context_of(limits: MessageLimits) -> AdapterContext:
     return AdapterContext(
         limits=limits,
         find_method=lambda service, method: MissingMethod(1001, f"no service {service!r} here"),
-        services_text=lambda: "0 services",
+        services_text=lambda names: "0 services",
         stopping=lambda: False,
         token_fits=lambda token: True,
     )

@@ -26,7 +26,7 @@ GREETING = PREFACE + frame(SETTINGS, 0, 0)
 HEAD = {
     ":method": "POST",
     ":scheme": "http",
-    ":authority": "a",
+    ":authority": "localhost",
     ":path": "/kinds.Kinds/One",
     "content-type": "application/grpc",
 }
@@ -55,7 +55,7 @@ class Peer(H2Connection):
     def begin(self, method, path, headers=None, body=b"", end=True):
         """Send a request of plain HTTP; return its stream."""
         number = self.get_next_available_stream_id()
-        head = {":method": method, ":scheme": "http", ":authority": "a", ":path": path}
+        head = {":method": method, ":scheme": "http", ":authority": "localhost", ":path": path}
         self.send_headers(number, (head | (headers or {})).items(), end_stream=end and not body)
         while body:
             if not (room := min(self.local_flow_control_window(number), 2**14)):

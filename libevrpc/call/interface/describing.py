@@ -66,18 +66,19 @@ _STRANGE_VALUES = {str: ("libevrpc: no member",), int: (2**62, -(2**62))}
 
 
 def describe_contract(
-    name: str, contract: Contract, functions: Mapping[str, Callable[..., Any] | None]
+    name: str, contract: Contract, functions: Mapping[str, Callable[..., Any] | None], reveals: bool
 ) -> Service:
     """Return the interface of a service.
 
     Args:
         functions: the implementation of each method, whose defaults apply; None: it has none.
+        reveals: a default that the contract does not have is included, at least as a digest.
     """
     types = _Types()
     methods = {}
     for key, function in sorted(functions.items()):
         if function is not None:
-            methods[key] = _method(contract.methods[key], function, types)
+            methods[key] = _method(contract.methods[key], function, types, reveals)
     declared = contract.errors.by_class
     errors = {}
     for error in sorted(declared.values(), key=lambda each: each.name):
@@ -91,7 +92,9 @@ def describe_contract(
     return replace(service, key=contract.key.path, spill=contract.key.spill)
 
 
-def _method(method: MethodContract, function: Callable[..., Any], types: _Types) -> Method:
+def _method(
+    method: MethodContract, function: Callable[..., Any], types: _Types, reveals: bool
+) -> Method:
     declared = {**method.signature.parameters, **signature_of(function).parameters}
     parameters = []
     for name, hint in method.hints.items():
@@ -99,8 +102,10 @@ def _method(method: MethodContract, function: Callable[..., Any], types: _Types)
         if not field.required:
             default = constant(declared[name].default)
             is_public = default == constant(method.signature.parameters[name].default)
-            if not (is_public or isinstance(default, int | float | None) or default == UNSTATED):
-                default = concealed(default)  # Only the implementation has it: it may be a secret.
+            if not (is_public or reveals or default == UNSTATED):
+                default = HIDDEN  # It may be a secret, which a digest would let readers guess.
+            elif not (is_public or isinstance(default, int | float | None) or default == UNSTATED):
+                default = concealed(default)  # A report of `breaking` may go to a public log.
             field = replace(field, default=default, left_out_of=_BOTH[:1])
         parameters.append(field)
     item = types.of(get_args(method.item.hint)[0]) if method.stream_name else None

@@ -4,7 +4,7 @@ See "health-checking" and "server-reflection" of grpc/grpc.
 """
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from typing import Any, Protocol
 
@@ -59,11 +59,15 @@ class Builtins:
 
     As ordinary methods they would pass the program's interceptors and access rules, which a probe
     of Kubernetes cannot satisfy.
+
+    Attributes:
+        names_with: see `ServerEngine.set_identities`.
     """
 
     def __init__(self, context: AdapterContext, carrier: Carrier) -> None:
         self._context = context
         self._carrier = carrier
+        self.names_with: Callable[[bytes | None], tuple[str, ...]] = lambda _: ()
         self._watches: dict[int, tuple[bytes | None, bytes, bytes]] = {}  # see `answer`
         self._checks_health = False
         self._queries = 0
@@ -104,7 +108,7 @@ class Builtins:
                 raise exhausted(f"more than {QUERIES_AT_ONCE_MAX} queries at once")
         if isinstance(message, Compressed):
             message = decompress(message.encoding, message, REQUEST_BYTES_MAX)
-        response = respond(self._context, path, message)
+        response = respond(self._context, path, message, self.names_with(token))
         if not self._carrier.has_room_for(stream_id, len(response), STREAM_UNSENT_BYTES):
             raise exhausted("too many responses wait (unsent_bytes_max)")
         return response
@@ -135,15 +139,17 @@ class Builtins:
             self._carrier.end_call(stream_id, error)
 
 
-def respond(context: AdapterContext, path: str, request: bytes) -> bytes:
-    """Return the response to a message for one of `PATHS`.
+def respond(
+    context: AdapterContext, path: str, request: bytes, names: tuple[str, ...] = ()
+) -> bytes:
+    """Return the response to a message for one of `PATHS`, from a caller with these identities.
 
     Raises:
         RpcError: the service to check is unknown.
         DecodeError: the message is not that of the method.
     """
     if path not in (CHECK, WATCH):
-        return _reflect(context, Query.FromString(request)).SerializeToString()
+        return _reflect(context.services_for(names), Query.FromString(request)).SerializeToString()
     name = HealthCheckRequest.FromString(request).service
     status = "NOT_SERVING" if context.not_ready() else "SERVING"
     if name and name not in context.services():
@@ -174,8 +180,8 @@ def _with_imports(roots: Iterable[FileDescriptor]) -> dict[str, FileDescriptor]:
     return found
 
 
-def _reflect(context: AdapterContext, query: Query) -> Answer:
-    offers = {HEALTH: health_service(), **context.services()}.values()
+def _reflect(shown: Mapping[str, object], query: Query) -> Answer:
+    offers = {HEALTH: health_service(), **shown}.values()
     services = [each for each in offers if isinstance(each, ServiceDescriptor)]
     answer = Answer(host=query.host, query=query)
     kind = query.WhichOneof("kind")

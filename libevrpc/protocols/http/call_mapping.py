@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from libevrpc.encoding.compress import CompressType
 from libevrpc.encoding.protobufs import ContentType
-from libevrpc.errors import Errno, StatusCode
+from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.protocols.http.memo import Memo
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 
@@ -158,12 +158,25 @@ def _metadata_keys(names: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
     found = [
         (name, name.removeprefix(META_PREFIX))
         for name in names
-        if (name.startswith(META_PREFIX) and len(name) > len(META_PREFIX)) or name in _W3C_HEADERS
+        # A key has one spelling, or a caller could supply the header that a proxy has removed.
+        if name in _W3C_HEADERS
+        or (name.startswith(META_PREFIX) and name[len(META_PREFIX) :] not in ("", *_W3C_HEADERS))
     ]
     return tuple((name, key) for name, key in found if not key.startswith(OWN_PREFIX))
 
 
 _METADATA_KEYS = Memo(_metadata_keys)
+
+
+def check_metadata(metadata: Mapping[str, str], headers: Mapping[str, str]) -> None:
+    """Raise RpcError if metadata contradicts the header that would supply it over gRPC.
+
+    A proxy may have set that header, such as to the caller's name.
+    """
+    for key, value in metadata.items():
+        if key in headers and headers[key] != value:
+            text = f"the headers {key} and {META_PREFIX}{key} differ; send only one of them"
+            raise RpcError.from_errno(Errno.BAD_REQUEST, text)
 
 
 def bearer_of(headers: Mapping[str, str]) -> bytes | None:

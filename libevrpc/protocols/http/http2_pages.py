@@ -77,13 +77,6 @@ class Exchange:
     head: HttpHead
     target: Target
 
-    @property
-    def method_name(self) -> tuple[str, str] | None:
-        """The service and the method that its path names; None for a page."""
-        if isinstance(self.target, HttpCall) and self.target.page is None:
-            return self.target.head.name
-        return None
-
 
 class Http2Pages(ServerEngine):
     """The engine of those requests. Its carrier reads and writes, and its steps run as that one's.

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.encoding.protobufs import JSON_FOR_HTTP, ContentType
-from libevrpc.errors import Errno, RpcError
+from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.observe.oneline import visible
@@ -32,6 +32,7 @@ from libevrpc.protocols.http.call_mapping import (
     META_PREFIX,
     TIMEOUT_HEADER,
     bearer_of,
+    check_metadata,
     compression_of,
     content_type_of,
     error_body,
@@ -54,12 +55,18 @@ from libevrpc.protocols.http.messages import (
     SentReply,
     altered_headers,
 )
-from libevrpc.protocols.http.pages import READER_HEADER, MethodPage, MonitorPage, Page, Upgrade
+from libevrpc.protocols.http.other_sites import foreign_site, host_of
+from libevrpc.protocols.http.pages import (
+    DEBUG_PATHS,
+    READER_HEADER,
+    MethodPage,
+    MonitorPage,
+    Page,
+    Upgrade,
+)
 
 log = get_logger(__name__)
 
-DEBUG_PATHS: Final = ("/debug/services", "/debug/tinyrpc", "/debug/geerpc")
-"""Where the list of services is: at our own path, and at those of TinyRPC and gee-rpc."""
 _CALL_HEADERS: Final = ("content-type", "content-encoding", TIMEOUT_HEADER, "grpc-timeout")
 """With the path, they decide the `HttpCall` of a request."""
 _RESULT_HEADERS: Final[Mapping[int, Headers]] = {
@@ -101,11 +108,12 @@ StartPage = Callable[..., None]
 class HttpRoutes:
     """Finds what a request asks for, and adds the built-in pages: one per server. Thread-safe."""
 
-    __slots__ = ("_context", "_cors", "_start_page")
+    __slots__ = ("_context", "_cors", "_own_hosts", "_start_page")
 
     def __init__(self, context: AdapterContext, start_page: StartPage) -> None:
         self._context = context
         self._cors = Cors(context.cors_origins)
+        self._own_hosts = frozenset(map(host_of, (*context.own_addresses, *context.cors_origins)))
         pages = context.pages
         pages._stopping_ = context.stopping
         self._start_page = start_page
@@ -114,19 +122,23 @@ class HttpRoutes:
         pages.add("/health", self._health, public=True)
         pages._probes_["/health/live"] = lambda _: _probe_reply(context.not_live())
         pages._probes_["/health/ready"] = self._health
-        for path in DEBUG_PATHS:
-            pages.add(path, self._services)
+        pages._monitors_ |= dict.fromkeys(DEBUG_PATHS, MonitorPage(self._services))
 
     def _health(self, request: HttpRequest) -> HttpReply:
         return _probe_reply(self._context.not_ready())
 
     def _services(self, request: HttpRequest) -> HttpReply:
-        return HttpReply.text(200, self._context.services_text())
+        return HttpReply.text(200, self._context.services_text(request._names_))
 
     def find(self, head: HttpHead) -> Target:
         """Return what a request asks for, or the reply that refuses it."""
         if head.method == "OPTIONS" and (reply := self._cors.preflight_reply(head)):
             return reply
+        origin = head.headers.get("origin")
+        # The usual calls skip the check: those of programs, and those of an admitted page.
+        is_usual = head.method == "POST" if origin is None else origin in self._context.cors_origins
+        if not is_usual and (refused := self._site_error(head)):
+            return refused
         pages = self._context.pages
         upgrade = pages._upgrades_.get(head.path)
         if upgrade is not None and head.method != "CONNECT":
@@ -148,6 +160,17 @@ class HttpRoutes:
         if isinstance(found, MethodPage):
             return HttpCall(Head(found.service, found.method), page=found)
         return found
+
+    def _site_error(self, head: HttpHead) -> HttpReply | None:
+        """Return the refusal of a request that a page of another site may have caused."""
+        if self._context.relies_on_loopback() and (site := foreign_site(head, self._own_hosts)):
+            text = (
+                f"only loopback protects this server, so it refuses a browser's request for {site}:"
+                " open it as localhost, add the origin of your page or proxy to cors_origins, or"
+                " set token_file"
+            )
+            return error_reply(RpcError(StatusCode.PERMISSION_DENIED, text))
+        return None
 
     def _built_in(self, head: HttpHead) -> Target | None:
         pages = self._context.pages
@@ -255,6 +278,8 @@ class HttpRoutes:
         """Return the handler's arguments; see `ServerEngine.decode`."""
         call: HttpCall
         call, http = request.state
+        if request.user_fields:
+            check_metadata(request.user_fields, http.head.headers)
         if call.page is not None:
             return call.page.arguments(http), {}
         payload = request.payload

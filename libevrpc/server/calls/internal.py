@@ -83,20 +83,22 @@ def _processes(request: object, peer: Peer) -> internal_pb2.ProcessesResponse:
 
 
 def internal_entries(
-    offers: Callable[[], dict[str, Offer]],
+    offers_for: Callable[[tuple[str, ...]], dict[str, Offer]],
     not_ready: Callable[[], str],
     steer: Steer,
     admins: Collection[str],
     keys: Callable[[], DeclaredKeys] = dict,
+    served: Callable[[], Collection[str]] = tuple,
 ) -> list[MethodEntry]:
     """Make the entries of the internal service.
 
     Args:
-        offers: returns the services to describe.
+        offers_for: returns the services to describe to a caller with these identities.
         not_ready: returns why the server is not ready.
         steer: runs on the thread `libevrpc-commands`.
         admins: the setting.
-        keys: returns the keys of the `offers`.
+        keys: returns the keys of the services.
+        served: returns the names of all services.
     """
     commands = SerialThread("libevrpc-commands")
 
@@ -110,11 +112,15 @@ def internal_entries(
     def describe(
         request: internal_pb2.DescribeRequest, peer: Peer
     ) -> internal_pb2.DescribeResponse | BlockingAnswer:
-        served = offers()
-        response = _describe(served, keys(), request.service)
+        names, wanted = peer.credentials.names, request.service
+        offers = offers_for(names)
+        if (found := _named(wanted, served())) and offers.keys().isdisjoint(found):
+            caller = next(iter(names), "a caller without an identity")
+            raise RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {wanted}")
+        response = _describe(offers, keys(), wanted)
         response.not_ready = not_ready()
         if request.with_interfaces and any(each.typed for each in response.services):
-            return later(partial(_with_interfaces, response, dict(served)))
+            return later(partial(_with_interfaces, response, offers))
         return response
 
     def command(request: internal_pb2.SteerRequest, peer: Peer) -> BlockingAnswer:
@@ -196,35 +202,36 @@ def types_of(method: MethodDescriptor) -> tuple[str, str]:
 
 
 def whole_description(
-    offers: dict[str, Offer], keys: DeclaredKeys
+    offers: dict[str, Offer], keys: DeclaredKeys, reveals: bool
 ) -> internal_pb2.DescribeResponse:
-    """Return what a server with these services answers when it is asked for all interfaces."""
-    return _with_interfaces(_describe(offers, keys, ""), offers)
+    """Return what an admin gets who asks for all interfaces; see `ObjectOffer` for `reveals`."""
+    return _with_interfaces(_describe(offers, keys, ""), offers, reveals)
 
 
 def _with_interfaces(
-    response: internal_pb2.DescribeResponse, offers: dict[str, Offer]
+    response: internal_pb2.DescribeResponse, offers: dict[str, Offer], reveals: bool = False
 ) -> internal_pb2.DescribeResponse:
     for described in response.services:
         offer = offers[described.name]
         if isinstance(offer, ObjectOffer) and offer.interface:
-            described.interface = offer.interface()
+            described.interface = offer.interface(reveals=reveals)
     return response
+
+
+def _named(wanted: str, services: Collection[str]) -> list[str]:
+    """Return the service with this full name, or else those with this short name."""
+    if wanted in services:
+        return [wanted]
+    return [name for name in services if wanted == name.rpartition(".")[2]]
 
 
 def _describe(
     offers: dict[str, Offer], keys: DeclaredKeys, wanted: str
 ) -> internal_pb2.DescribeResponse:
-    names = list(offers)
-    if wanted in offers:
-        names = [wanted]
-    elif wanted:
-        names = [name for name in names if wanted == name.rpartition(".")[2]]
-        if len(names) != 1:
-            known = ", ".join(offers) or "none"
-            raise RpcError.from_errno(
-                Errno.NO_SERVICE, f"no service {wanted!r} here; services: {known}"
-            )
+    names = _named(wanted, offers) if wanted else list(offers)
+    if wanted and len(names) != 1:
+        text = f"no service {wanted!r} here; services: {', '.join(offers) or 'none'}"
+        raise RpcError.from_errno(Errno.NO_SERVICE, text)
     response = internal_pb2.DescribeResponse()
     files: dict[str, bytes] = {}
     for name in names:

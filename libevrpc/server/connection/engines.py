@@ -1,6 +1,6 @@
 """`Engines`: finds the protocol of each message on a connection, and keeps an engine for each."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from libevrpc.call.binding import Binding, BindingOwner
 from libevrpc.net.transport import Transport
@@ -11,6 +11,9 @@ from libevrpc.protocols.engine import ServerEngine
 class Engines:
     """The engines of one connection, each with its binding. Loop thread only, but for `binding_of`.
 
+    Args:
+        names_with: see `ServerEngine.set_identities`.
+
     Attributes:
         current: reads the next bytes; None while their protocol is not known.
         bindings: in the order of their first messages.
@@ -18,11 +21,25 @@ class Engines:
         undecided: the first bytes of a message whose protocol is not known yet.
     """
 
-    __slots__ = ("_adapters", "_owner", "_transport", "bindings", "current", "names", "undecided")
+    __slots__ = (
+        "_adapters",
+        "_names_with",
+        "_owner",
+        "_transport",
+        "bindings",
+        "current",
+        "names",
+        "undecided",
+    )
 
     def __init__(
-        self, adapters: Sequence[ProtocolAdapter], transport: Transport, owner: BindingOwner
+        self,
+        adapters: Sequence[ProtocolAdapter],
+        transport: Transport,
+        owner: BindingOwner,
+        names_with: Callable[[bytes | None], tuple[str, ...]] = lambda _: (),
     ) -> None:
+        self._names_with = names_with
         self._adapters = adapters
         self._transport = transport
         self._owner = owner
@@ -92,7 +109,9 @@ class Engines:
         elif self.end_may_be_answer:
             self._transport.end_plainly()
         if adapter.name not in self.names:
-            self.bindings += (Binding(adapter.open(), self._transport, self._owner),)
+            engine = adapter.open()
+            engine.set_identities(self._names_with)
+            self.bindings += (Binding(engine, self._transport, self._owner),)
             self.names += (adapter.name,)
         self.current = self.bindings[self.names.index(adapter.name)]
         return data

@@ -38,16 +38,13 @@ _ERROR_SCHEMA = {
 
 def openapi_page(offers: Iterable[Offer], needs_token: bool) -> HttpReply:
     """Return the description of a server's typed services."""
-    services = {
-        each.name: each.contract
-        for each in offers
-        if isinstance(each, ObjectOffer) and each.contract
-    }
+    objects = [each for each in offers if isinstance(each, ObjectOffer)]
+    services = {each.name: each.contract for each in objects if each.contract}
     methods = [
-        (name, contract, method)
-        for name, contract in services.items()
-        for method in contract.methods.values()
-        if not method.streams.requests
+        (each.name, each.contract, each.contract.methods[method.name])
+        for each in objects
+        for method in each.description.methods
+        if each.contract and not method.streams_requests
     ]
     inputs = [each.arguments.hint for *_, each in methods]
     outputs = [each.result.hint for *_, each in methods]

@@ -290,7 +290,9 @@ class MethodTable:
         )
 
     def _methods_of(self, service: str) -> str:
-        return ", ".join(self._services[service][:_NAMED_MAX])
+        """Return the methods that all may call, since an error text is the same for all."""
+        methods = (e for e in self._services[service] if self.by_name[service, e].callers is None)
+        return ", ".join(list(methods)[:_NAMED_MAX]) or "only restricted methods"
 
     def _service_names(self) -> str:
         """Return the services for an error text, as many as fit into a line."""
@@ -298,9 +300,10 @@ class MethodTable:
             service
             for service, methods in self._services.items()
             if not self.by_name[service, methods[0]].internal and service != ANY_METHOD
+            if any(self.by_name[service, each].callers is None for each in methods)
         )
         more = len(names) - _NAMED_MAX
-        shown = ", ".join(names[:_NAMED_MAX]) or "none"
+        shown = ", ".join(names[:_NAMED_MAX]) or "none that all may call"
         return f"{shown} and {more} more" if more > 0 else shown
 
     def with_entries(self, entries: Iterable[MethodEntry]) -> MethodTable:

@@ -20,11 +20,13 @@ class ObjectOffer:
 
     Attributes:
         interface: returns the field of that name of its description. The first call takes a while.
+            It takes the names of the methods to include, and `reveals`: whether it has the
+            defaults of the implementation too, for a comparison of sources.
     """
 
     description: ServiceDescription
     contract: Contract | None = None
-    interface: Callable[[], str] | None = None
+    interface: Callable[..., str] | None = None
 
     @classmethod
     def empty(cls, name: str, contract: Contract | None = None) -> ObjectOffer:

@@ -84,7 +84,7 @@ def outcomes_of(seed: int) -> list[str]:
     outcomes = []
     for method in ("take", "give"):
         before, after = (
-            describe_contract("Drawn", each, {method: each.methods[method].function})
+            describe_contract("Drawn", each, {method: each.methods[method].function}, True)
             for _, each in (old, new)
         )
         assert compare([before], [before]) == [], seed

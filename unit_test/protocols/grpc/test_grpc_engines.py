@@ -273,7 +273,8 @@ def services_with_an_extension():
 
 
 def test_reflection_finds_the_file_of_an_extension():
-    context = replace(context_of(MessageLimits()), services=services_with_an_extension)
+    offers = services_with_an_extension()
+    context = replace(context_of(MessageLimits()), services_for=lambda names: offers)
     query = Query(extension={"type": "Base", "number": 11}).SerializeToString()
     files = Answer.FromString(builtin.respond(context, REFLECTION, query)).files.protos
     assert [descriptor_pb2.FileDescriptorProto.FromString(each).name for each in files] == [
@@ -284,7 +285,8 @@ def test_reflection_finds_the_file_of_an_extension():
 
 @pytest.mark.parametrize("count", [1, 2])
 def test_one_long_reflection_answer_may_wait_but_not_two(count):
-    ends = server_ends(services=services_with_an_extension, unsent_bytes_max=1024)
+    offers = services_with_an_extension()
+    ends = server_ends(services_for=lambda names: offers, unsent_bytes_max=1024)
     query = Query(file="service").SerializeToString()
     ends.peer.call((PREFIX.pack(0, len(query)) + query) * count, {":path": REFLECTION})
     ends.peer.increment_flow_control_window(2**20)

@@ -55,7 +55,7 @@ class HttpPeer:
         return self.answer(method)
 
     def get(self, path: str, headers: str = "", method: str = "GET") -> HttpAnswer:
-        self.send(f"{method} {path} HTTP/1.1\r\nHost: a\r\n{headers}\r\n".encode())
+        self.send(f"{method} {path} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n".encode())
         return self.answer(method)
 
     def echo(self, text: str, headers: str = JSON) -> str:
@@ -87,7 +87,8 @@ class HttpPeer:
 def post(path: str, body: bytes | str, headers: str = JSON, method: str = "POST") -> bytes:
     """Return the bytes of a request with a body."""
     encoded = body.encode() if isinstance(body, str) else body
-    head = f"{method} {path} HTTP/1.1\r\nHost: a\r\n{headers}Content-Length: {len(encoded)}\r\n\r\n"
+    head = f"{method} {path} HTTP/1.1\r\nHost: localhost\r\n{headers}"
+    head += f"Content-Length: {len(encoded)}\r\n\r\n"
     return head.encode() + encoded
 
 

@@ -28,7 +28,7 @@ MESSAGES = [
     CHUNKED,
     b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n",
     b"HEAD /health HTTP/1.1\r\nHost: a\r\n\r\n",
-    b"\r\nGET /nothing HTTP/1.1\r\nHost: a\r\n\r\n",
+    b"\r\nGET /nothing HTTP/1.1\r\nHost: localhost\r\n\r\n",
     post("/Foo/Sum", "text", ""),
     encode_request("Foo", "Sum", 7, b"body", timeout_ms=5),
 ]

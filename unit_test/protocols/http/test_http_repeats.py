@@ -83,7 +83,9 @@ def test_each_request_has_its_own_origin_metadata_and_time_out():
         ("", None, b"[{},false]"),
     ]
     with (
-        testing.serve(Shop(), cors_origins=ORIGINS, call_timeout_max_s=9000) as served,
+        testing.serve(
+            Shop(), cors_origins=ORIGINS, call_timeout_max_s=9000, security="none"
+        ) as served,
         closing(HttpPeer(served.address)) as peer,
     ):
         for headers, origin, body in cases * 2:

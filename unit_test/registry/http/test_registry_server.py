@@ -160,7 +160,7 @@ def test_a_request_can_wait_for_a_change(registry: Start) -> None:
     server_peer, waiter = started.peer(), started.peer()
     version = waiter.get(TINY).headers["x-libevrpc-version"]
     question = f"X-Libevrpc-Version: {version}\r\nX-Libevrpc-Wait: 20\r\n"
-    waiter.send(f"GET {TINY} HTTP/1.1\r\nHost: a\r\n{question}\r\n".encode())
+    waiter.send(f"GET {TINY} HTTP/1.1\r\nHost: [::1]\r\n{question}\r\n".encode())
     wait_until(lambda: started.server.statistics().in_flight == 1)
     say(server_peer, "tcp@a:1")
     answer = waiter.answer("GET")
@@ -181,7 +181,7 @@ def test_the_number_of_waiting_requests_is_limited(
     version = more.get(TINY).headers["x-libevrpc-version"]
     question = f"X-Libevrpc-Version: {version}\r\nX-Libevrpc-Wait: 30\r\n"
     for peer in waiters:
-        peer.send(f"GET {TINY} HTTP/1.1\r\nHost: a\r\n{question}\r\n".encode())
+        peer.send(f"GET {TINY} HTTP/1.1\r\nHost: [::1]\r\n{question}\r\n".encode())
     wait_until(lambda: started.server.statistics().in_flight == 2)
     assert more.get(TINY, question).headers["x-libevrpc-version"] == version  # at once
     say(more, "tcp@a:1")
@@ -193,7 +193,9 @@ def test_a_request_with_a_body_does_not_wait(registry: Start) -> None:
     peer = registry().peer()
     version = peer.get(TINY).headers["x-libevrpc-version"]
     question = f"X-Libevrpc-Version: {version}\r\nX-Libevrpc-Wait: 30\r\n"
-    peer.send(f"GET {TINY} HTTP/1.1\r\nHost: a\r\n{question}Content-Length: 4\r\n\r\nbody".encode())
+    peer.send(
+        f"GET {TINY} HTTP/1.1\r\nHost: [::1]\r\n{question}Content-Length: 4\r\n\r\nbody".encode()
+    )
     assert peer.answer("GET").headers["x-libevrpc-version"] == version
 
 
@@ -203,7 +205,7 @@ def test_waiting_requests_are_answered_at_the_end_and_dropped_if_closed(
     started = registry()
     waiter, leaver = started.peer(), started.peer()
     version = waiter.get(TINY).headers["x-libevrpc-version"]
-    question = f"GET {TINY} HTTP/1.1\r\nHost: a\r\nX-Libevrpc-Version: {version}\r\n"
+    question = f"GET {TINY} HTTP/1.1\r\nHost: [::1]\r\nX-Libevrpc-Version: {version}\r\n"
     for peer in (waiter, leaver):
         peer.send(f"{question}X-Libevrpc-Wait: 30\r\n\r\n".encode())
     wait_until(lambda: started.server.statistics().in_flight == 2)
