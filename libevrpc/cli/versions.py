@@ -100,7 +100,7 @@ def survey(text: str, given: argparse.Namespace) -> Survey:
         EvrpcError: the text is wrong, or no server describes itself.
     """
     if names_object(text):
-        return survey_source(text)
+        return survey_source(text, reveals=False)
     target = parse_target(text)
     addresses = find_servers(target, target.service, given)
     distinct: dict[bytes, DescribeResponse] = {}
@@ -126,9 +126,9 @@ def survey(text: str, given: argparse.Namespace) -> Survey:
     return Survey(_versions_in(answers.values()), failure)
 
 
-def survey_source(text: str, revision: str | None = None) -> Survey:
+def survey_source(text: str, revision: str | None = None, reveals: bool = True) -> Survey:
     """Describe the services of a program's source, as `describe_declared` does."""
-    return Survey(_versions_in([(describe_declared(text, revision), [text])]))
+    return Survey(_versions_in([(describe_declared(text, revision, reveals), [text])]))
 
 
 def _versions_in(answers: Iterable[tuple[DescribeResponse, list[str]]]) -> dict[str, list[Version]]:

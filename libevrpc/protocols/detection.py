@@ -25,7 +25,7 @@ class AdapterContext:
     Attributes:
         limits: longest parts of one message; each engine enforces them.
         find_method: finds a method by service and name, or why it is not served.
-        services_text: the list of services that HTTP shows at `/debug/services`.
+        services_text: returns `/debug/services` for a reader with these identities.
         stopping: returns True once new calls are refused.
         token_fits: returns whether pages may be shown to a client with this token (b"": none).
             The server itself checks the token of each call, see `Request.token`.
@@ -33,13 +33,15 @@ class AdapterContext:
         json_names, unsent_bytes_max, stream_buffer_bytes_max: the settings of these names.
         calls_max: in flight on one connection.
         services: returns them by name; the protobuf ones with their descriptors.
+        services_for: returns of those only what a reader with these identities may call.
         not_ready: returns why health checks fail, a stop included; empty: they pass.
         not_live: the same for liveness probes.
         grpc_request_bytes_max: a further limit on each message that gRPC receives.
-        takes_http2_metadata: calls of plain HTTP may have metadata over HTTP/2 too.
         window_budget: what the windows of all connections share; None: there is no such limit.
         clock: returns monotonic seconds.
         cors_origins: the setting, spelled as browsers send an origin.
+        relies_on_loopback: returns True if nothing else keeps callers out; see `other_sites`.
+        own_addresses: those in the settings `listen` and `advertise`.
         takes_any_grpc_subtype: a call of `application/grpc+NAME` with an unknown name is passed on
             as it is, since the program's own deserializer reads it.
         has_grpc_builtins: gRPC's health checks and reflection are answered without a handler.
@@ -51,7 +53,7 @@ class AdapterContext:
 
     limits: MessageLimits
     find_method: Callable[[str, str], Callee | MissingMethod]
-    services_text: Callable[[], str]
+    services_text: Callable[[tuple[str, ...]], str]
     stopping: Callable[[], bool]
     token_fits: Callable[[bytes], bool]
     pages: Pages = field(default_factory=Pages)
@@ -59,14 +61,16 @@ class AdapterContext:
     unsent_bytes_max: int = 2**26
     calls_max: int = 1024
     services: Callable[[], Mapping[str, object]] = dict
+    services_for: Callable[[tuple[str, ...]], Mapping[str, object]] = lambda _: {}
     stream_buffer_bytes_max: int = 2**26
     not_ready: Callable[[], str] = lambda: ""
     not_live: Callable[[], str] = lambda: ""
     grpc_request_bytes_max: int = 2**32
-    takes_http2_metadata: bool = True
     window_budget: ServerBudget | None = None
     clock: Callable[[], float] = lambda: 0.0
     cors_origins: frozenset[str] = frozenset()
+    relies_on_loopback: Callable[[], bool] = bool
+    own_addresses: tuple[str, ...] = ()
     takes_any_grpc_subtype: bool = False
     has_grpc_builtins: bool = True
     takes_prpc_calls: bool = True

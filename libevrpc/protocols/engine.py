@@ -326,6 +326,9 @@ class ServerEngine(Engine):
         """True once `greet` has answered a hello."""
         return False
 
+    def set_identities(self, names_with: Callable[[bytes | None], tuple[str, ...]]) -> None:
+        """Take the function that returns the identities of the peer when it sends some token."""
+
     def decide_shortcuts(self, request: Request) -> None:
         """Set `allows_shortcuts` of a complete request, if it is plain.
 

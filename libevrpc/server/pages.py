@@ -22,6 +22,7 @@ def services_text(
     ]
     if settings.processes > 1:
         lines.append(f"of one process out of {settings.processes}; ask each at its own port")
+    shown = {f"{name}/{method}" for name in offers for method, _ in _signatures(offers[name])}
     called = {each.name: each.calls for each in counts.methods}
     for service in sorted(offers):
         rows = [
@@ -33,7 +34,7 @@ def services_text(
         lines += [f"  {signature:<{width}}  {calls}" for signature, calls in rows]
     if counts.methods:
         lines += ["", f"workers: {settings.workers}, advised: {counts.advised_workers or '-'}"]
-    for each in counts.methods:
+    for each in (each for each in counts.methods if each.name in shown):
         advice = "inline" if each.inline else f"workers {each.advised_workers or '-'}"
         lines.append(f"  {each.name}: CPU {_ms(each.cpu_s)}, wait {_ms(each.wait_s)}, {advice}")
     return "\n".join([*lines, ""])

@@ -106,9 +106,7 @@ class ServerParts:
         self.services = ServiceTable(
             settings, self.state, self.policy, hooks, self.threads, self.membership
         )
-        self.own_pages = OwnPages(
-            settings, self._read_for_pages, lambda: self.services.offers, watch
-        )
+        self.own_pages = OwnPages(settings, self._read_for_pages, self.services.offers_for, watch)
         if FILE_PLACE in settings.places():
             from libevrpc.config.rule_file import RuleFile  # It loads the reader of ini files.
 
@@ -150,8 +148,9 @@ class ServerParts:
     def _tls_metrics(self) -> Iterable[Metric]:
         return () if self.threads.tls is None else self.threads.tls.metrics()
 
-    def _services_text(self) -> str:
-        return services_text(self.services.offers, self.server.statistics(), self.server.settings)
+    def _services_text(self, names: tuple[str, ...]) -> str:
+        offers = self.services.offers_for(names)
+        return services_text(offers, self.server.statistics(), self.server.settings)
 
     def _adapter_context(self) -> AdapterContext:
         """Return what the protocol adapters may use of this server."""
@@ -171,6 +170,7 @@ class ServerParts:
             unsent_bytes_max=settings.unsent_bytes_max,
             calls_max=settings.calls_per_connection_max,
             services=lambda: services.offers,
+            services_for=services.offers_for,
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             not_ready=self.membership.why_not_ready,
             not_live=self.threads.watch.why_stuck,
@@ -179,6 +179,8 @@ class ServerParts:
             ),
             clock=monotonic_s,
             cors_origins=frozenset(map(canonical_origin, settings.cors_origins)),
+            relies_on_loopback=lambda: not self.ports.may_be_public,
+            own_addresses=(*settings.listen, settings.advertise),
         )
 
 

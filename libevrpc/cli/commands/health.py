@@ -57,9 +57,18 @@ def _ask(client: RpcClient, service: str) -> tuple[str, str]:
         # The refusal by a server of another framework still proves that it reads requests.
         return "UNKNOWN" if service else "SERVING", "does not describe its services"
     offered = [each.name for each in description.services]
-    if service and not named(service, offered):
+    if service and not named(service, offered) and not _is_refused(client, service):
         return "NO_SERVICE", f"services: {', '.join(offered) or 'none'}"
     return "NOT_SERVING" if description.not_ready else "SERVING", description.not_ready
+
+
+def _is_refused(client: RpcClient, service: str) -> bool:
+    """Return True for a service that is served, and that `allow` keeps out of our description."""
+    try:
+        describe(client, service)
+    except RpcError as exc:
+        return exc.code is StatusCode.PERMISSION_DENIED
+    return False
 
 
 def _state(error: RpcError) -> str:

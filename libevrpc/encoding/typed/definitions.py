@@ -8,6 +8,8 @@ from collections.abc import Iterator, Mapping, Set
 from functools import lru_cache
 from typing import Any
 
+from msgspec import NODEFAULT
+
 from libevrpc.encoding.hints import (
     Hint,
     hint_or,
@@ -73,8 +75,13 @@ def hidden_fields(record: Record) -> Set[str]:
 
 def _is_bare_secret(field: Field) -> bool:
     """Return True if a field such as a `SecretStr` has a default that only validation wraps."""
-    kinds = hints_in(field.hint, in_records=False) if isinstance(field.default, str | bytes) else ()
-    return any(hasattr(each, "get_secret_value") for each in kinds)
+    has_value = field.default is not None and field.default is not NODEFAULT
+    return has_value and is_secret(field.hint) and not is_secret(type(field.default))
+
+
+def is_secret(hint: Hint) -> bool:
+    """Return True for a hint with a type such as `SecretStr`, outside of the fields of classes."""
+    return any(hasattr(each, "get_secret_value") for each in hints_in(hint, in_records=False))
 
 
 def _in_repr(record: Record) -> set[str]:

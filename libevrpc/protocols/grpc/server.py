@@ -114,6 +114,11 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
         self._first_call_due_s = clock() + FIRST_CALL_S
         self.events.append(Handshake(precedes_call=True))
 
+    def set_identities(self, names_with: Callable[[bytes | None], tuple[str, ...]]) -> None:
+        """See `ServerEngine`."""
+        assert self._builtins is not None
+        self._builtins.names_with = names_with
+
     def on_closed(self) -> None:
         """See `ServerEngine`."""
         if self._builtins:

@@ -34,7 +34,7 @@ class OwnPages:
 
     Args:
         read: returns the server's first address and its present state.
-        offers: returns its services.
+        offers: returns its services for a reader with these identities.
 
     Attributes:
         child: set in a child process before it serves.
@@ -44,7 +44,7 @@ class OwnPages:
         self,
         settings: ServerSettings,
         read: Callable[[], tuple[str, Sequence[PoolThread], ServerStatistics, Standing]],
-        offers: Callable[[], Mapping[str, Offer]],
+        offers: Callable[[tuple[str, ...]], Mapping[str, Offer]],
         watch: StuckWatch,
     ) -> None:
         self._watch = watch
@@ -89,9 +89,10 @@ class OwnPages:
 
         _, pool, _, _ = self._read()
         entries = pool[0].calls.methods.by_name
-        return docs_page(self._offers().values(), entries, self.pages._menu_, self._needs_token)
+        offers = self._offers(request._names_).values()
+        return docs_page(offers, entries, self.pages._menu_, self._needs_token)
 
     def _openapi(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.openapi import openapi_page
 
-        return openapi_page(self._offers().values(), self._needs_token)
+        return openapi_page(self._offers(request._names_).values(), self._needs_token)
