@@ -266,7 +266,7 @@ def test_only_the_log_has_a_secret_from_any_place(inner, certificates, tmp_path,
             assert not has_mark(repr(vars(caught.value)))
         as_oneway = {"evrpc-oneway": "1", "content-type": "application/grpc+json"}
         for place in ("handler", "result"):
-            (link := site._connect("http2")).begin(
+            (link := site.connect("http2")).begin(
                 "POST", f"/Places/{place}", as_oneway, NO_ARGUMENTS
             )
             assert "grpc-message" in (whole := repr(link.answer()))

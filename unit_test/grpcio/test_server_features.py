@@ -259,15 +259,14 @@ def test_pages_show_error_texts_only_on_request(site, aio, asked_by, tmp_path, m
         assert ("card7" in "".join(texts.values())) == (asked_by != "nobody")
 
 
-def test_a_service_that_bypasses_the_interceptors_is_logged(site, caplog):
+def test_a_service_that_would_bypass_the_interceptors_is_refused(site):
     class Stock:
         def count(self):
             return 3
 
     site.make().rpc_server.add_object(Stock())
-    assert "interceptors" not in caplog.text
-    site.make(interceptors=[Checking()]).rpc_server.add_object(Stock())
-    assert "interceptors do not see the calls of Stock" in caplog.text
+    with pytest.raises(libevrpc.UsageError, match="interceptors"):
+        site.make(interceptors=[Checking()]).rpc_server.add_object(Stock())
 
 
 def test_tokens_and_access_rules_hold_for_generic_handlers(site, tmp_path):
