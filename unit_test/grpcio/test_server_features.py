@@ -265,7 +265,7 @@ def test_a_service_that_would_bypass_the_interceptors_is_refused(site):
             return 3
 
     site.make().rpc_server.add_object(Stock())
-    with pytest.raises(libevrpc.UsageError, match="interceptors"):
+    with pytest.raises(UsageError, match="interceptors"):
         site.make(interceptors=[Checking()]).rpc_server.add_object(Stock())
 
 
