@@ -152,7 +152,7 @@ def unknown_service(target: Target, service: str, known: Sequence[str]) -> RpcEr
 def unknown_method(service: str, name: str, known: list[str]) -> RpcError:
     """Return the error for a method that the service does not have; it lists those it has."""
     listed = ", ".join(known) or "none"
-    text = f"service {service} has no method {name!r}; methods: {listed} (that you may call)"
+    text = f"service {service} has no method {name!r} that you may call; methods: {listed}"
     return RpcError.from_errno(Errno.NO_METHOD, text)
 
 
