@@ -155,7 +155,8 @@ class Attempts:
         compress_type = settings.compress_type
         log_id = 0
         if controller is not None:
-            attachment = controller.attachment
+            # The caller of a one-way call goes on, and may change its buffer before a retry.
+            attachment = bytes(controller.attachment) if self.oneway else controller.attachment
             log_id = controller.log_id
             compress_type = controller.compress_type or compress_type
         if options.timeout_s <= 0.0:  # what is left of a deadline that has passed

@@ -111,11 +111,19 @@ class Outbox:
         A call that is unsent or was refused would be lost. For those, the wait goes on for
         as long as calls end. On a loop, there is no wait. The calls that are left are logged.
         """
+        with self.lock:  # Later calls do not prolong the wait: a daemon thread may never stop.
+            own = [*self.placed, *self.waiting]
+
+        def unfinished() -> list[OnewayCall]:
+            with self.lock:
+                return [call for call in own if call in self.placed or call in self.waiting]
+
         until_s = began_s + self.timeout_s
-        while not wait_for(lambda: not self.placed, until_s - monotonic_s()):
+        while not wait_for(lambda: not unfinished(), until_s - monotonic_s()):
+            earlier, own = own, unfinished()
             until_s = self._ended_s + self.timeout_s
-            holds_calls = any(call.last_error or not call.is_sent for call in self.placed.copy())
-            if on_any_loop() or not holds_calls or monotonic_s() >= until_s:
+            holds_calls = any(call.last_error or not call.is_sent for call in own)
+            if on_any_loop() or not holds_calls or own == earlier or monotonic_s() >= until_s:
                 break
         with self.lock:
             left = list(self.placed)

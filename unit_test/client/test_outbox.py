@@ -9,6 +9,7 @@ import pytest
 
 import libevrpc
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio
+from libevrpc.client.drivers import _drain_at_exit
 from libevrpc.protocols.prpc import codec
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import WAIT_S
@@ -285,3 +286,38 @@ def test_an_exit_without_a_close_waits_and_logs_what_it_loses(rpc_serve, mail):
     ended = subprocess.run(command, capture_output=True, text=True, timeout=3 * WAIT_S, check=True)
     assert mail.done == [1, 2, 3]
     assert "one-way calls lost count=1" in ended.stderr
+
+
+@virtual
+def test_a_repeated_call_has_the_attachment_that_was_accepted(world, rpc_serve):
+    seen, buffer = [], bytearray(1)
+
+    class Files:
+        def store(self, controller):
+            seen.append(bytes(controller.attachment))
+            threading.Event().wait(1)
+
+    served = rpc_serve(Files(), concurrency_max="1")
+    for buffer[0] in b"abc":
+        (controller := libevrpc.ClientController()).attachment = buffer
+        served.client.oneway("Files.store", controller=controller)
+    world.advance(20)
+    assert sorted(seen) == [b"a", b"b", b"c"]
+
+
+@virtual
+def test_later_calls_do_not_prolong_the_wait_of_an_exit(world, rpc_serve, mail):
+    address, is_over = rpc_serve(mail, concurrency_max="1").server.address, threading.Event()
+
+    def keep_sending():
+        for number in range(1000):
+            if not is_over.wait(0.05):
+                client.oneway("Mail.send", number, 0.1)
+
+    with RpcClient(address, timeout_s=1) as client:
+        (sender := threading.Thread(target=keep_sending)).start()
+        world.advance(1)
+        _drain_at_exit()
+        assert sender.is_alive()
+        is_over.set()
+        sender.join()

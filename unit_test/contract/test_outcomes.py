@@ -11,6 +11,7 @@ from libevrpc import Errno, RpcError, RpcServer, StatusCode
 from unit_test.contract.ways import (
     MESSAGES,
     OFF_THE_LOOP,
+    PROTOCOLS,
     WITH_CONTROLLER,
     WITH_STATUS,
     WITH_STREAMS,
@@ -337,3 +338,15 @@ def test_a_deferred_reply_waits_for_the_interceptors(committing_site, protocol, 
     assert way.call() == "hi"
     way.site.is_broken = True
     way.fails(StatusCode.ABORTED, "commit")
+
+
+@pytest.mark.parametrize("handler", ["Worker", "Async"])
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_a_held_reply_has_no_later_change_of_its_value(committing_site, protocol, handler):
+    def reply_and_reuse(text, controller):
+        value = [text] if protocol == "tinyrpc" else response(text)
+        controller.defer().reply(value)
+        value.clear() if protocol == "tinyrpc" else value.Clear()
+
+    committing_site.behaviour, committing_site.is_broken = reply_and_reuse, False
+    assert Way(committing_site, protocol, handler).call() in ("hi", ["hi"])

@@ -53,7 +53,6 @@ from math import inf
 from threading import get_ident
 from typing import Any, NamedTuple, Protocol, cast
 
-from libevrpc.call.interception import Call
 from libevrpc.call.nested import Hop
 from libevrpc.call.scope import SCOPE, CallScope, current_scope
 from libevrpc.call.stream import ServerStream
@@ -354,7 +353,7 @@ class ServerCall(CallCore):
         end_hooks: see `add_end_hook`; None if none was ever added.
         leave_interceptors: runs the rest of the interceptors, once there is a deferred reply.
         deferral_over: a held reply has become the result, so the call ends like any other.
-        seen: the call as the interceptors of a streaming method see it, until it is released.
+        seen: its `InterceptedCall` while that may get messages of a stream or a held reply.
     """
 
     cancelled = False
@@ -377,9 +376,10 @@ class ServerCall(CallCore):
     call_log: ServerCallLog | None = None
     on_release: Callable[[ServerCall], object] | None = None
     leave_interceptors: Callable[[], object] | None = None
-    seen: Call | None = None
+    seen: Any = None
     end_hooks: list[Callable[[], object]] | None = None
     deferred_outcome: DeferredOutcome | None = None
+    _is_answered = False
     _deferred_step: Callable[[], object] | None = None
     _go_on: Callable[[], object] | None = None
 
@@ -701,7 +701,11 @@ class ServerCall(CallCore):
     ) -> bool:
         """Send or hold a deferred result or error; return False if it is late. Thread-safe."""
         if self._holds_reply and not self.ended:
-            return self._settle(result, error)
+            with self.owner.lock:
+                is_first, self._is_answered = not self._is_answered, True
+            if is_first and error is None and (seen := self.seen) is not None:
+                seen.hold(result, controller)
+            return is_first and self._settle(result, error)
         return self._send_deferred(result, error, controller)
 
     @property
