@@ -21,6 +21,7 @@ from libevrpc.channel.waiting import WAITING_MAX
 from libevrpc.client.attempts import Attempts, Step, Wait
 from libevrpc.client.future import Completion, cancel_error, waited
 from libevrpc.client.options import CallOptions
+from libevrpc.client.resources import FLUSH_S
 from libevrpc.client.router import Router
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
@@ -39,8 +40,6 @@ _DECODED_ON_LOOP_BYTES = 4096
 """A longer reply that must be decompressed, or converted from text, is decoded on a thread of its
 own: a loop serves many calls."""
 
-_FLUSH_S = 1.0
-"""How long the exit waits until the servers have read the one-way requests that they received."""
 _oneway_routers: dict[int, weakref.WeakSet[Router]] = {}
 """The routers with one-way calls, by process. A forked child leaves those of its parent alone."""
 
@@ -141,7 +140,7 @@ def _drain_at_exit() -> None:
     began_s = monotonic_s()
     routers = list(_oneway_routers.get(background_loop.process, ()))
     left = [router for router in routers if not router.outbox.drain(began_s)]
-    until_s = monotonic_s() + _FLUSH_S
+    until_s = monotonic_s() + FLUSH_S
     for router in left:
         router.drain_oneway(until_s)
 
