@@ -126,7 +126,6 @@ class ServerParts:
             threads=self.threads,
             services=self.services,
             membership=self.membership,
-            own_pages=self.own_pages,
         )
 
     def _check_rules(self, settings: ServerSettings) -> None:
