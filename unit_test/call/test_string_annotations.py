@@ -135,5 +135,5 @@ def test_the_interface_does_not_depend_on_the_spelling(monkeypatch):
     interfaces = set()
     for spelling in SPELLINGS:
         kind = loaded(spelling, monkeypatch).Shop
-        interfaces.add(offer_of_class(kind, contract_of(kind)).interface())
+        interfaces.add(offer_of_class(kind, contract_of(kind)).interface(reveals=True))
     assert len(interfaces) == 1

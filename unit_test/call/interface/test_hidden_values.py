@@ -76,7 +76,8 @@ def versions_of(name: str) -> list[Any]:
 
 def published(kind: type) -> str:
     offer = offer_of_class(kind, contract_of(kind))
-    return f"{offer.description}{offer.interface()}{openapi_page([offer], False).body!r}"
+    interface = offer.interface(reveals=True)
+    return f"{offer.description}{interface}{openapi_page([offer], False).body!r}"
 
 
 @pytest.mark.slow

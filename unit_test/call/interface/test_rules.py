@@ -31,7 +31,7 @@ TO_OTHER = "_missing_ = classmethod(lambda cls, _: cls.OTHER)"
 
 def interface_of(kind: type) -> Service:
     offer = offer_of_class(kind, contract_of(kind))
-    [service] = read_interface(json.loads(offer.interface()))
+    [service] = read_interface(json.loads(offer.interface(reveals=True)))
     return service
 
 
