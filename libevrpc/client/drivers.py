@@ -498,8 +498,7 @@ class OnewayDriver(LoopDriver):
         self._go_on(RpcError.from_errno(Errno.LIMIT, text), monotonic_s())
 
     def _on_end(self, _: object, error: RpcError | None) -> None:
-        self.accepted._settle_(None, error)
-        if error is not None and error is not self.accepted._error:  # noqa: SLF001 - it may not be `done` yet
+        if not self.accepted._settle_(None, error) and error is not None:  # Its caller has gone on.
             self._outbox.note_failure(self, error)
         self._outbox.leave(self)
 

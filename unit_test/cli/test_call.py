@@ -122,10 +122,7 @@ def test_during_a_deploy_a_server_with_the_new_method_or_service_is_found(run: A
         for _ in range(5):  # Each run asks a random server first.
             done = run("call", target, method)
             assert (done.out, done.err) == ("3\n", "")
-            assert (
-                "you may call; methods: price"
-                in run("call", target, f"{method}s").err
-            )
+            assert "you may call; methods: price" in run("call", target, f"{method}s").err
 
 
 @pytest.mark.slow

@@ -218,13 +218,9 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
         if self._plain_http is None:
             from libevrpc.protocols.grpc.plain_http import PlainHttp
 
-            self._plain_http = PlainHttp(self._context, routes, self, self._end_plain_request)
+            self._plain_http = PlainHttp(self._context, routes, self, self._stop_receiving)
         if self._plain_http.begin(call, fields, overlong):
             self._arriving[call] = None
-
-    def _end_plain_request(self, call: IncomingCall) -> None:
-        call.passed_on = False
-        self._stop_receiving(call, None)
 
     def _pass_on(self, call: IncomingCall, request: Request) -> None:
         call.passed_on = True

@@ -19,8 +19,8 @@ from unit_test.support.http2 import Peer
 from unit_test.support.rpc import WAIT_S
 
 JSON = {"content-type": "application/json"}
-FOREIGN = {"host": "site.example:80"}
-REBOUND = FOREIGN | {"origin": "http://site.example:80"}
+FOREIGN = {"host": "site.example.com:80"}
+REBOUND = FOREIGN | {"origin": "http://site.example.com:80"}
 
 
 class Mail:
@@ -72,14 +72,14 @@ def test_the_requests_of_other_sites_are_recognized(method, path, headers, is_re
 def test_a_server_refuses_them_over_both_versions_and_names_the_remedy():
     with testing.serve(Mail()) as served, http2_peer(address := served.address) as peer:
         served.server.pages.add("/form", {"POST": lambda _: HttpReply(200)})
-        assert ask(address, "/form", {"origin": "http://site.example"}, b"a=1")[0] == 403
+        assert ask(address, "/form", {"origin": "http://site.example.com"}, b"a=1")[0] == 403
         assert ask(address, "/Mail/whose", REBOUND, b"{}")[0] == 403
         assert ask(address, "/Mail/whose", FOREIGN, b"{}")[0] == 200
         status, text = ask(address, "/status", FOREIGN)
-        assert (status, "site.example" in text, "cors_origins" in text) == (403, True, True)
-        peer.begin("GET", "/status", {":authority": "site.example"})
+        assert (status, "site.example.com" in text, "cors_origins" in text) == (403, True, True)
+        peer.begin("GET", "/status", {":authority": "site.example.com"})
         assert peer.answer()[0] == 403
-        grpc = {":authority": "site.example", ":path": "/Mail/whose"}
+        grpc = {":authority": "site.example.com", ":path": "/Mail/whose"}
         peer.call(b"\0\0\0\0\2{}", grpc | {"content-type": "application/grpc+json"})
         assert peer.status() is None
 
@@ -89,11 +89,11 @@ def test_a_server_refuses_them_over_both_versions_and_names_the_remedy():
 def test_each_remedy_admits_the_host_of_a_proxy(remedy, tmp_path):
     (tokens := tmp_path / "token").touch(0o600)
     tokens.write_text(token := "made-up-0123456789abcdef")
-    values = {"cors_origins": "http://site.example", "security": "none", "token_file": tokens}
-    headers = {"host": "site.example", "authorization": f"Bearer {token}"}
+    values = {"cors_origins": "http://site.example.com", "security": "none", "token_file": tokens}
+    headers = {"host": "site.example.com", "authorization": f"Bearer {token}"}
     with testing.serve(Mail(), **{remedy: values[remedy]}) as served:
         assert ask(served.address, "/status", headers)[0] == 200
-        headers["origin"] = "http://site.example"
+        headers["origin"] = "http://site.example.com"
         assert ask(served.address, "/Mail/whose", headers, b"{}")[0] == 200
 
 
