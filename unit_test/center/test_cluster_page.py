@@ -22,7 +22,7 @@ class Stock:
 
 def serve_two(rpc_serve, target):
     for stock in (Stock(), Stock()):
-        served = rpc_serve(stock, registry=target)
+        served = rpc_serve(stock, registry=target, admins="*")
         stock.address = served.address
         yield served
 

@@ -103,7 +103,7 @@ class Tricky:
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
 def test_control_characters_of_a_server_are_escaped(encoding: str) -> None:
     text = "grüße\x1b[2J\x9b1m\u202e中"
-    server = RpcServer("127.0.0.1:0")
+    server = RpcServer("127.0.0.1:0", debug_errors=True)
     server.add_object(Tricky())
     environ = os.environ | {"PYTHONIOENCODING": encoding}
     with server:

@@ -207,10 +207,11 @@ def test_the_reply_waits_for_the_commit(writer, database):
     assert database.run(f"SELECT item FROM {writer.table}") == ["bolt"]
 
 
-def test_a_failed_commit_fails_the_call(writer, database):
+def test_a_failed_commit_fails_the_call(writer, database, caplog):
     database.at_commit(f"INSERT ON {writer.table}", "RAISE 'refused at the commit'")
-    with pytest.raises(RpcError, match="UNKNOWN.*refused at the commit"):
+    with pytest.raises(RpcError, match="UNKNOWN"):
         writer.add("bolt").result()
+    assert "refused at the commit" in caplog.text
     assert database.run(f"SELECT item FROM {writer.table} UNION SELECT id FROM outbox") == []
 
 
@@ -333,12 +334,13 @@ def test_a_job_runs_once_a_minute_on_three_servers_of_which_one_crashes(database
     assert database.run("SELECT count FROM stock") == [20]
 
 
-def test_a_job_that_fails_leaves_its_minute_to_a_later_call(database, load, start):
+def test_a_job_that_fails_leaves_its_minute_to_a_later_call(database, load, start, caplog):
     database.run("INSERT INTO stock VALUES ('bolt', 0)")
     database.run("ALTER TABLE stock ADD CONSTRAINT shelf CHECK (count < 5)")
     client = start(load("warehouse").server())
-    with pytest.raises(RpcError, match="shelf"):
+    with pytest.raises(RpcError, match="UNKNOWN"):
         client.call("Warehouse.restock", "12:00")
+    assert "shelf" in caplog.text
     database.run("ALTER TABLE stock DROP CONSTRAINT shelf")
     client.call("Warehouse.restock", "12:00")
     assert database.run("SELECT count FROM stock") == [10]

@@ -242,7 +242,9 @@ def test_grpcios_interceptors_guard_all_protocols(site):
 @pytest.mark.slow
 @pytest.mark.parametrize("aio", [False, True])
 @pytest.mark.parametrize("asked_by", ["nobody", "keyword", "variable", "file"])
-def test_pages_show_error_texts_only_on_request(site, aio, asked_by, tmp_path, monkeypatch):
+def test_pages_are_shown_only_on_request_and_without_error_texts(
+    site, aio, asked_by, tmp_path, monkeypatch
+):
     pay = handler("unary_unary", lambda _, context: context.abort(grpc.StatusCode.ABORTED, "card7"))
     (config := tmp_path / "ini").write_text("[server]\nmonitor_pages = true\n")
     if asked_by == "variable":
@@ -252,11 +254,11 @@ def test_pages_show_error_texts_only_on_request(site, aio, asked_by, tmp_path, m
     assert site.status() == ("ABORTED", "card7")
     pages = site.server.rpc_server.pages
     for kind in ("text/plain", "text/html", "application/json"):
-        paths = (*pages._monitors_, *pages._routes_, *pages._probes_, "/rpcz?filter=card")
+        paths = (*pages._monitors_, *pages._routes_, *pages._probes_, "/rpcz?filter=card7")
         texts = {path: over_http(site.address, "GET", path, Accept=kind) for path in paths}
         assert ("ABORTED" in texts.get("/rpcz", "")) == (asked_by != "nobody")
-        assert ("ABORTED" in texts["/rpcz?filter=card"]) == (asked_by != "nobody")
-        assert ("card7" in "".join(texts.values())) == (asked_by != "nobody")
+        assert "ABORTED" not in texts.pop("/rpcz?filter=card7")
+        assert "card7" not in "".join(texts.values())
 
 
 def test_a_service_that_would_bypass_the_interceptors_is_refused(site):

@@ -140,13 +140,16 @@ def test_a_server_announces_its_identity(tmp_path, files):
 
 
 @pytest.mark.slow
-def test_no_call_is_forwarded_to_another_identity_on_a_shared_host(stack, files, tmp_path):
+def test_no_call_is_forwarded_to_another_identity_on_a_shared_host(
+    stack, files, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("libevrpc.server.keys.detours.UNREACHABLE_S", 0.1)
     stock = files("stock", SERVER_NAME, "127.0.0.1")
     address = serve(stack, Counter(Store()), **files("orders", SERVER_NAME, "127.0.0.1"))
     with Fleet(tmp_path) as fleet:
         first = fleet.serve(Counter(Store()), **stock)
         fleet.serve(Counter(Store()), advertise=address, **stock)
-        counter = fleet.client(first.address, **files("shop")).proxy(Counter, timeout_s=1.0)
+        counter = fleet.client(first.address, **files("shop")).proxy(Counter)
 
         def call_all():
             return not all(map(counter.where, KEYS))

@@ -11,6 +11,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
+import tempfile
 import threading
 
 import pytest
@@ -159,3 +160,19 @@ def test_each_child_has_its_own_offsets_and_numbers_beside_inherited_files(
     assert first[:2] == second[:2] == ["12", "ab"]
     assert first[2] != second[2]
     assert output.split() == [b"1", b"1", b"True"]
+
+
+def test_a_separated_file_has_its_own_offset_and_temporary_content(keep, tmp_path, monkeypatch):
+    (tmp_path / "table").write_bytes(b"0123")
+    table = keep((tmp_path / "table").open("rb", buffering=0))
+    scratch = keep(tempfile.TemporaryFile(buffering=0))  # noqa: SIM115 - `keep` closes it
+    database = keep((tmp_path / "database").open("w+b", buffering=0))
+    files = table, scratch, database
+    table.read(1), scratch.write(b"a")
+    of_parent = [keep(os.fdopen(os.dup(each.fileno()), "rb", buffering=0)) for each in files]
+    own = [(each.fileno(), os.fstat(each.fileno())) for each in files]
+    monkeypatch.setattr(descriptors, "_own_descriptors", lambda: own)
+    descriptors.separate_files()
+    assert (table.read(2), scratch.write(b"b"), database.write(b"c")) == (b"12", 1, 1)
+    assert [each.tell() for each in of_parent] == [1, 1, 1]
+    assert [os.pread(each.fileno(), 9, 0) for each in (scratch, of_parent[1])] == [b"ab", b"a"]

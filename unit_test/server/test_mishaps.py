@@ -77,7 +77,7 @@ class Clumsy:
 
 @pytest.fixture(params=[False, True], ids=["workers", "inline"])
 def clumsy(request: pytest.FixtureRequest) -> Iterator[tuple[RpcServer, Clumsy]]:
-    server = RpcServer("127.0.0.1:0", threads=1, workers=1)
+    server = RpcServer("127.0.0.1:0", threads=1, workers=1, debug_errors=True)
     handler = Clumsy()
     server.add_object(handler, inline=request.param)
     with server:

@@ -47,7 +47,7 @@ class ListSetting:
         self._written = sections[section].get(name, "")
         self.place = place_in(str(path), section)
         try:
-            values = parse_value(KINDS[section], name, self._written)
+            values = parse_value(KINDS[section], name, self._written) if self._written else ()
         except ConfigError as exc:
             raise ConfigError(f"{self.place}: {exc}") from None
         assert isinstance(values, tuple)

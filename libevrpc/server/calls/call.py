@@ -580,7 +580,7 @@ class ServerCall(CallCore):
         try:
             data = self.entry.encode(message, self.request.head.content_type)
         except RpcError as error:  # any other exception is logged as one of the handler
-            raise self.owner.escapes.of_reply(self.entry.label, error) from None
+            raise self._error_for(error, None, in_reply=True) from None
         try:
             self.stream._check_length_(data)
         except RpcError as error:
@@ -676,7 +676,9 @@ class ServerCall(CallCore):
                 return RpcError.from_errno(Errno.BAD_RESPONSE, "the result cannot be sent")
             if sent._hop_ is not None:
                 return escapes.of_nested_call(self.entry, sent)
-            is_invalid = in_reply or sent.errno == Errno.BAD_RESPONSE  # as a declared one may be
+            if in_reply:  # Its text names the field, and its frames are only those of an encoder.
+                return escapes.of_reply(label, sent.with_traceback(None))
+            is_invalid = sent.errno == Errno.BAD_RESPONSE  # as a declared exception may be
             return escapes.of_reply(label, sent) if is_invalid else sent
         if controller is not None and controller.failure is not None and controller._code_is_set_:
             return controller.failure  # grpcio's base classes set a code and then raise

@@ -72,7 +72,7 @@ def foo() -> Foo:
 
 @pytest.fixture
 def address(foo: Foo) -> Iterator[str]:
-    with RpcServer("127.0.0.1:0", workers=8) as server:
+    with RpcServer("127.0.0.1:0", workers=8, debug_errors=True) as server:
         server.add_object(foo, name="Foo")
         yield server.address
         foo.release.set()

@@ -62,10 +62,9 @@ def test_without_a_quorum_owners_go_on_and_a_stop_still_saves(fleet, store, monk
     assert ({*map(counter.add, KEYS)}, {*map(routed.add, KEYS)}) == ({2}, {3})
     first.server.stop()
     assert store.counts == dict.fromkeys(lost, 3)
-    with fails("UNAVAILABLE", "its owner takes no calls"):
-        counter.add(lost[0])
-    with fails("UNAVAILABLE", first.address):
-        routed.add(lost[0])
+    for proxy in (counter, routed):
+        with fails("UNAVAILABLE"):
+            proxy.add(lost[0])
     assert {routed.add(key) for key in KEYS if key not in lost} == {4}
     fleet.start_center(1)
     owners_among(counter.where, fleet.serve(Counter(store), listen=first.address), second)

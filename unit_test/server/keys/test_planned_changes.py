@@ -198,9 +198,7 @@ def test_a_call_that_cannot_wait_for_a_hand_over_learns_why(fleet, pair, pool):
     impatient = fleet.client(pair.second.address, retries_max=0, timeout_s=1.0).proxy(Counter)
     with fails("(UNAVAILABLE|DEADLINE_EXCEEDED)") as caught:  # The reason may come too late.
         impatient.add(pair.key)
-    assert f"{pair.first.address} has not handed" in caught.value.text or "DEAD" in str(
-        caught.value
-    )
+    assert "former owner has not handed" in caught.value.text or "DEAD" in str(caught.value)
     pair.first.release.set()
     assert (blocked.result(), pair.at_second.add(pair.key)) == (1, 2)
 
