@@ -18,7 +18,7 @@ ERROR_HEADER: Final = "X-Bd-Error-Code"
 META_PREFIX: Final = "x-meta-"
 """A header with this prefix is metadata: the rest of its name, in lower case, is the key."""
 
-_W3C_HEADERS = ("traceparent", "tracestate", "baggage")
+W3C_HEADERS = frozenset({"traceparent", "tracestate", "baggage"})
 """The context of a trace is metadata too."""
 _CONTENT_TYPES: Mapping[str, int] = {
     "application/json": ContentType.JSON,
@@ -159,8 +159,8 @@ def _metadata_keys(names: tuple[str, ...]) -> tuple[tuple[str, str], ...]:
         (name, name.removeprefix(META_PREFIX))
         for name in names
         # A key has one spelling, or a caller could supply the header that a proxy has removed.
-        if name in _W3C_HEADERS
-        or (name.startswith(META_PREFIX) and name[len(META_PREFIX) :] not in ("", *_W3C_HEADERS))
+        if name in W3C_HEADERS
+        or (name.startswith(META_PREFIX) and name[len(META_PREFIX) :] not in ("", *W3C_HEADERS))
     ]
     return tuple((name, key) for name, key in found if not key.startswith(OWN_PREFIX))
 

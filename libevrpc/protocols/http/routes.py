@@ -31,6 +31,7 @@ from libevrpc.protocols.http.call_mapping import (
     ERROR_HEADER,
     META_PREFIX,
     TIMEOUT_HEADER,
+    W3C_HEADERS,
     bearer_of,
     check_metadata,
     compression_of,
@@ -278,7 +279,7 @@ class HttpRoutes:
         """Return the handler's arguments; see `ServerEngine.decode`."""
         call: HttpCall
         call, http = request.state
-        if request.user_fields:
+        if request.user_fields and not W3C_HEADERS.issuperset(request.user_fields):
             check_metadata(request.user_fields, http.head.headers)
         if call.page is not None:
             return call.page.arguments(http), {}
