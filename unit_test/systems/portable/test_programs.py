@@ -116,11 +116,13 @@ def test_a_loop_that_is_full_fails_new_connections_and_keeps_the_others(monkeypa
         monkeypatch.setattr(background_loop, "_loop", None)
         monkeypatch.setattr(background_loop, "_users", 0)
         # That loop has room for its pipe and for one socket.
-        monkeypatch.setattr(system, "new_poll_set", lambda: SelectorSet(SelectSelector(), 2))
+        selector = SelectSelector()
+        monkeypatch.setattr(system, "new_poll_set", lambda: SelectorSet(selector, 2))
         address = server.address.replace("127.0.0.1", host)
         with RpcClient(address) as first, RpcClient(address) as second:
             running = first.future("Other.hold", timeout_s=WAIT_S)
-            wait_until(lambda: server.statistics().in_flight)
+            # The request can arrive before the loop watches its socket.
+            wait_until(lambda: server.statistics().in_flight and len(selector.get_map()) == 2)
             with pytest.raises(RpcError, match="Too many open files|at most 2") as caught:
                 second.future("Stock.count", timeout_s=WAIT_S).result()
             release.set()
