@@ -80,6 +80,20 @@ class Row(pydantic.BaseModel):
     counts: dict[str, int]
 
 
+class Starting:
+    @libevrpc.on_start
+    def _connect(self):
+        leak()
+
+    def ping(self):
+        pass
+
+
+class Unready:
+    def ping(self):
+        pass
+
+
 def intercept(call):
     if call.method == "before":
         leak()
@@ -90,25 +104,26 @@ def intercept(call):
 
 @libevrpc.service(errors=[UnfitError])
 class Places:
-    """Each method fails in another place."""
+    """Each method fails in another place. All take one argument, as TinyRPC requires."""
 
-    def __init__(self, client):
+    def __init__(self, client, server):
+        self._server = server
         self._client = client
         self._inner = client.proxy(Xyzzy)
 
-    def handler(self) -> None:
+    def handler(self, given: str) -> None:
         leak()
 
-    async def task(self) -> None:
+    async def task(self, given: str) -> None:
         raise ExceptionGroup(MARK, [ValueError(MARK)])
 
-    def before(self) -> None:
+    def before(self, given: str) -> None:
         pass
 
-    def after(self) -> None:
+    def after(self, given: str) -> None:
         pass
 
-    def deferred(self, controller) -> None:
+    def deferred(self, given: str, controller) -> None:
         threading.Thread(target=controller.defer().reply, args=[None]).start()
 
     def validator(self, given: Checked) -> None:
@@ -120,48 +135,51 @@ class Places:
     def decoder(self, given: Registered) -> None:
         pass
 
-    def result(self) -> dict[str, int]:
+    def result(self, given: str) -> dict[str, int]:
         return {MARK: object()}
 
-    def model(self) -> Row:
+    def model(self, given: str) -> Row:
         return {"counts": {MARK: "many"}}
 
-    def encoder(self) -> Registered:
+    def encoder(self, given: str) -> Registered:
         return Registered()
 
-    def declared(self) -> None:
+    def declared(self, given: str) -> None:
         raise UnfitError({MARK: object()})
 
-    def stream(self) -> Iterator[int]:
+    def stream(self, given: str) -> Iterator[int]:
         yield 1
         leak()
 
-    async def stream_result(self) -> AsyncIterator[Row]:
+    async def stream_result(self, given: str) -> AsyncIterator[Row]:
         yield {"counts": {MARK: "many"}}
 
     @libevrpc.batched()
     def batch(self, given: list[str]) -> list[str]:
         leak()
 
-    def nested(self) -> int:
+    def start_hook(self, given: str) -> None:
+        self._server.add_object(Starting())
+
+    def nested(self, given: str) -> int:
         return self._inner.find({})
 
-    def nested_future(self) -> int:
+    def nested_future(self, given: str) -> int:
         return self._client.future("Xyzzy.find", {}).result()
 
-    def nested_broadcast(self) -> None:
+    def nested_broadcast(self, given: str) -> None:
         self._client.broadcast("Xyzzy.find", {})
 
-    def nested_declared(self) -> int:
+    def nested_declared(self, given: str) -> int:
         return self._inner.unlock()
 
-    def nested_refusal(self) -> None:
+    def nested_refusal(self, given: str) -> None:
         self._client.call("Xyzzy.absent")
 
-    def nested_argument(self) -> int:
+    def nested_argument(self, given: str) -> int:
         return self._inner.find({MARK: object()})
 
-    def nested_stream(self) -> int:
+    def nested_stream(self, given: str) -> int:
         return sum(self._inner.rows())
 
     @libevrpc.batched(size_max=2, wait_s=WAIT_S)
@@ -190,8 +208,8 @@ class Loaded:
 
 
 RECORD = {"text": "a"}
-ARGUMENTS = {"validator": RECORD, "post_init": RECORD, "decoder": "a", "batch": "a", "load": "a"}
-NO_ARGUMENTS = b"\0\0\0\0\2[]"
+ARGUMENTS = {"validator": RECORD, "post_init": RECORD}
+GRPC_ARGUMENTS = b'\0\0\0\0\5["a"]'
 STREAMS = "Places.stream", "Places.stream_result"
 PLACES = [
     "Loaded.load",
@@ -216,24 +234,23 @@ class Planted(Site):
 
     def add_services(self):
         super().add_services()
-        self.server.add_object(Places(self._inner.client))
+        self.server.add_object(Places(self._inner.client, self.server))
         self.server.add_object(Loaded())
         self.server.pages.add("/own", leak)
         self.behaviour = leak
 
     def reply(self, protocol, place):
         """Return all that the caller of a place gets, and the text of its error."""
-        given = ARGUMENTS.get(place.partition(".")[2])
-        arguments = [] if given is None else [given]
+        given = ARGUMENTS.get(place.partition(".")[2], "a")
         if protocol.startswith("http"):
             accept = {"accept": "text/event-stream"} if place in STREAMS else {}
             path = "/" + place.replace(".", "/")
-            whole = self.exchange(protocol, path, json.dumps(arguments).encode(), accept).decode()
+            whole = self.exchange(protocol, path, json.dumps([given]).encode(), accept).decode()
             return whole, re.search('"text": ?"(.*?)"', whole)[1]
         client = self.client(protocol)
         stream = place in STREAMS and getattr(client.proxy(Places), place.partition(".")[2])
         with pytest.raises(RpcError) as caught:
-            list(stream()) if stream else client.call(place, *arguments)
+            list(stream(given)) if stream else client.call(place, given)
         return repr(vars(caught.value)), caught.value.text
 
 
@@ -255,7 +272,7 @@ def test_only_the_log_has_a_secret_from_any_place(inner, certificates, tmp_path,
         site = fleet.enter_context(Planted(inner, certificates, **settings))
         for protocol in (*WITH_STATUS, "tinyrpc"):
             for place in PLACES:
-                if protocol != "tinyrpc" or place.partition(".")[2] in ARGUMENTS:  # It needs one.
+                if protocol != "tinyrpc" or place not in STREAMS:
                     whole, text = site.reply(protocol, place)
                     assert not has_mark(whole), (protocol, place)
                     assert HIDDEN.search(text), (protocol, place, text)
@@ -267,7 +284,7 @@ def test_only_the_log_has_a_secret_from_any_place(inner, certificates, tmp_path,
         as_oneway = {"evrpc-oneway": "1", "content-type": "application/grpc+json"}
         for place in ("handler", "result"):
             (link := site.connect("http2")).begin(
-                "POST", f"/Places/{place}", as_oneway, NO_ARGUMENTS
+                "POST", f"/Places/{place}", as_oneway, GRPC_ARGUMENTS
             )
             assert "grpc-message" in (whole := repr(link.answer()))
             assert not has_mark(whole)
@@ -275,22 +292,32 @@ def test_only_the_log_has_a_secret_from_any_place(inner, certificates, tmp_path,
             client.call("Places.hooks")
         wait_until(lambda: caplog.text.count("hook of a call failed") == 2)
 
+        unready = fleet.server(ready_check=leak, on_stop=leak)
+        unready.add_object(Unready())
+        unready.start()
+        wait_until(lambda: "not ready" in caplog.text)
+
         inner.leave.clear()
         waiting = site.client("prpc").future("Places.wait")
         inner.entered.get(timeout=WAIT_S)
         center = fleet.target.removeprefix("center://")
         wait_until(lambda: "ConnectionError" in get(center, "/cluster")[1])  # a row of trouble
+        paths = {site.address: f"own {SERVER_PAGES}", unready.address: SERVER_PAGES}
         answers = {
             (address, page, accept): get(address, f"/{page}", Accept=accept)[1]
-            for address, pages in ((site.address, f"own {SERVER_PAGES}"), (center, CENTER_PAGES))
+            for address, pages in (paths | {center: CENTER_PAGES}).items()
             for page in pages.split()
             for accept in ("text/html", "application/json")
         }
         inner.leave.set()
         waiting.result()
+        main(["health", unready.address])
+        answers["health"] = "".join(capsys.readouterr())
+        unready.stop()
         for command in ("describe", site.address), ("status", center), ("list", fleet.target):
             main([*command, "--json"])
             answers[command] = "".join(capsys.readouterr())
+        assert "NOT_SERVING" in answers["health"]
         assert "Places/wait" in answers[site.address, "rpcz", "text/html"]
         # The map of services names the inner service, as it does each service that is called.
         assert [key for key, text in answers.items() if MARK in text] == []

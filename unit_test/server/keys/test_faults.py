@@ -63,7 +63,8 @@ def test_without_a_quorum_owners_go_on_and_a_stop_still_saves(fleet, store, monk
     first.server.stop()
     assert store.counts == dict.fromkeys(lost, 3)
     for proxy in (counter, routed):
-        with fails("UNAVAILABLE"):
+        # A forwarding server names no address, whereas a client names the one that it has dialled.
+        with fails(f"UNAVAILABLE.*(its owner takes no calls|{first.address})"):
             proxy.add(lost[0])
     assert {routed.add(key) for key in KEYS if key not in lost} == {4}
     fleet.start_center(1)
