@@ -44,6 +44,7 @@ from libevrpc.client.retry_rules import (
     recalled_pause,
 )
 from libevrpc.encoding.compress import compress, decompress
+from libevrpc.encoding.protobufs import WithDefaults
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.observe.call_log import ClientCallLog
@@ -163,7 +164,9 @@ class Attempts:
             text = "the deadline had passed before the call was made"
             raise self.fail(RpcError.from_errno(Errno.TIMED_OUT, text), now_s)
         if compress_type:
-            self._payload = compress(compress_type, bytes(self._payload))
+            packed = compress(compress_type, bytes(self._payload))
+            table = getattr(self._payload, "defaults", "")
+            self._payload = WithDefaults(packed, table) if table else packed
         size = len(self._payload) + len(attachment)
         if size > settings.request_bytes_max:
             text = f"request of {size} bytes, limit {settings.request_bytes_max} (body_bytes_max)"

@@ -98,7 +98,8 @@ def _item_of(hint: Any, method: Any) -> Any:
         text = f"{method.__name__} is batched, so it takes and returns lists"
         raise UsageError(f"{text}: write list[{shown(hint)}] for {shown(hint)}")
     item = next(iter(get_args(bare(hint))), Any)
-    members = get_args(item) if get_origin(item) in UNIONS else (item,)
+    union = bare(item) if is_alias(item) else item
+    members = get_args(union) if get_origin(union) in UNIONS else (item,)
     kept = [
         each for each in members if not (isinstance(each, type) and issubclass(each, Exception))
     ]
@@ -123,9 +124,20 @@ def substituted(hint: Any, types: Mapping[Any, Any]) -> Any:
     return hint[tuple(types.get(each, each) for each in variables)] if variables else hint
 
 
+def bound_to(variables: Iterable[Any], given: Sequence[Any]) -> dict[Any, Any]:
+    """Return the type of each type variable: the given one, or else its default (PEP 696)."""
+    variables = tuple(variables)
+    types = dict(zip(variables, given, strict=False))
+    for each in variables[len(given) :]:
+        if isinstance(each, TypeVar) and each.has_default():
+            types[each] = substituted(each.__default__, types)
+    return types
+
+
 def types_for(kind: type, owner: type) -> dict[Any, Any]:
     """Return the types that a class gives to the type variables of `owner`, one of its bases."""
-    types = {each: each for each in getattr(kind, "__parameters__", ())}
+    variables = getattr(kind, "__parameters__", ())
+    types = {each: each for each in variables}
     while kind is not owner:
         bases = (*vars(kind).get("__orig_bases__", ()), *kind.__bases__)
         base = next(
@@ -133,8 +145,8 @@ def types_for(kind: type, owner: type) -> dict[Any, Any]:
         )
         kind = get_origin(base) or base
         variables = getattr(kind, "__parameters__", ())
-        given = [substituted(each, types) for each in get_args(base)] or variables
-        types = dict(zip(variables, given, strict=False))
+        given = [substituted(each, types) for each in get_args(base)]
+        types = {each: each for each in variables} | bound_to(variables, given)
     return types
 
 
@@ -169,8 +181,7 @@ def one_layer_less(hint: Any) -> Any:
         return getattr(hint, "__supertype__", hint)
     alias = get_origin(hint) or hint
     try:
-        given = dict(zip(alias.__type_params__, get_args(hint), strict=False))
-        return substituted(alias.__value__, given)
+        return substituted(alias.__value__, bound_to(alias.__type_params__, get_args(hint)))
     except NameError:  # it is evaluated only now
         return Any
 

@@ -41,8 +41,42 @@ DECODE_ERRORS = (DecodeError, UnicodeDecodeError)
 """What `FromString` raises for a damaged message. protobuf in pure Python, which a free-threaded
 interpreter uses, raises the second one for a string that is not UTF-8."""
 
-JSON_FOR_HTTP = -1
-"""The content type with which a typed result is encoded as JSON for a caller that is no proxy."""
+
+class WithTypes(int):
+    """The content type of a request whose caller has classes for its values. Immutable.
+
+    Args:
+        text: the field of metadata that says so: the wishes, a colon, and the defaults.
+
+    Attributes:
+        wishes: `CLASSES` if the caller makes objects of the result, which must then arrive equal;
+            `NAMES` if it also takes the result in an envelope that names members of unions.
+        defaults: the table of `libevrpc.call.defaults`; empty: the caller has left out no field.
+    """
+
+    CLASSES, NAMES = "classes", "names"
+    text: str
+    wishes: str
+    defaults: str
+
+    def __new__(cls, content_type: int, text: str) -> WithTypes:
+        """Make it of a request's own content type."""
+        made = super().__new__(cls, content_type)
+        made.text = text
+        made.wishes, _, made.defaults = text.partition(":")
+        return made
+
+
+class WithDefaults(bytes):
+    """The body of a call by name, with the `defaults` that `WithTypes` will have at the server."""
+
+    defaults: str
+
+    def __new__(cls, body: bytes, defaults: str) -> WithDefaults:
+        """Make it of a copy of the body."""
+        made = super().__new__(cls, body)
+        made.defaults = defaults
+        return made
 
 
 @dataclass(frozen=True, slots=True, eq=False, repr=False)

@@ -9,6 +9,7 @@
 
 #define HEADER_BYTES 12
 #define OWN_PREFIX "evrpc-"
+#define TYPES_FIELD "evrpc-types"
 #define VARINT(field) ((field) << 3)
 #define DELIMITED(field) ((field) << 3 | 2)
 
@@ -43,7 +44,7 @@ typedef struct {
 } Span;
 
 typedef struct {
-  Span names, service, method, fields, payload, attachment;
+  Span names, service, method, types, fields, payload, attachment;
   uint64_t id, log_id, timeout_ms, content_type;
 } Frame;
 
@@ -91,6 +92,17 @@ static bool take_field(Span *span, Span *key, Span *value) {
   return true;
 }
 
+/* Take the one extension that each call of a proxy may have; see `take_types`. */
+static void take_types(Span *span, Span *types) {
+  Span rest = *span, field, key, value;
+  if (take_part(&rest, DELIMITED(USER_FIELDS), &field) && take_part(&field, DELIMITED(FIELD_KEY), &key) &&
+      take_part(&field, DELIMITED(FIELD_VALUE), &value) && !size_of(field) && size_of(value) &&
+      size_of(key) == strlen(TYPES_FIELD) && !memcmp(key.at, TYPES_FIELD, size_of(key))) {
+    *types = value;
+    *span = rest;
+  }
+}
+
 static bool read_request(Span request, Frame *frame) {
   Span ignored;
   uint64_t id;
@@ -126,6 +138,7 @@ static bool read_meta(Span meta, bool serves, Frame *frame) {
   frame->fields.at = meta.at;
   while (take_field(&meta, &key, &value)) continue;
   frame->fields.end = meta.at;
+  if (serves) take_types(&meta, &frame->types);
   take_number(&meta, VARINT(CONTENT_TYPE), &frame->content_type);
   skip_zero(&meta, VARINT(CHECKSUM_TYPE));
   skip_zero(&meta, DELIMITED(CHECKSUM_VALUE));
@@ -198,6 +211,13 @@ static PyObject *head_of(const Frame *frame) {
   Py_XDECREF(method);
   if (!head && PyErr_ExceptionMatches(PyExc_UnicodeDecodeError)) PyErr_Clear();
   return head;
+}
+
+static PyObject *with_types(PyObject *head, Span types) {
+  PyObject *text = text_of(types, "replace");
+  PyObject *found = text ? call_function(CONSTANT("protocols.engine", head_with_types), head, text) : NULL;
+  Py_XDECREF(text);
+  return found;
 }
 
 /* Two functions, since each place in the code remembers the slot of one class. */
@@ -289,6 +309,7 @@ static PyObject *cut(Cutter *self, PyObject *const *arguments, Py_ssize_t count)
     PyObject *event;
     if (self->serves) {
       PyObject *head = head_of(&frame);
+      if (head && size_of(frame.types)) Py_SETREF(head, with_types(head, frame.types));
       if (!head) break;
       event = copy_of(CONSTANT("protocols.prpc.codec", PLAIN_REQUEST));
       PUT(event, head, head);

@@ -8,13 +8,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from libevrpc.encoding.compress import decompress
+from libevrpc.encoding.protobufs import WithTypes
 from libevrpc.errors import Errno, RpcError
 from libevrpc.net.pieces import Frame
 from libevrpc.protocols.arrival import ArrivalLimit
-from libevrpc.protocols.events import Event, IdleProcess, MessageLimits, Request, Streams
+from libevrpc.protocols.events import Event, Head, IdleProcess, MessageLimits, Request, Streams
 
 if TYPE_CHECKING:
     from libevrpc.encoding.objects import ByteArguments
@@ -25,7 +27,9 @@ NOT_SERVED_MARK = b"evrpc-no-service"
 """The payload of the `Reply` for a `NotServedError`. No handler can give an error a payload, and no
 caller sees it."""
 OPTIONS_FIELD, BROADCAST_FIELD = "evrpc-options", "evrpc-broadcast"
-CONDITION_FIELDS = frozenset({OPTIONS_FIELD, BROADCAST_FIELD})
+TYPES_FIELD = "evrpc-types"
+"""Says that the caller has classes for its values; see `WithTypes`."""
+CONDITION_FIELDS = frozenset({OPTIONS_FIELD, BROADCAST_FIELD, TYPES_FIELD})
 """These stay in the metadata of a request until the server has checked them; see prpc/README.md."""
 PROCESS_FIELD = "x-evrpc-process"
 """In the reply to a broadcast: the server's id, the number of the process, and all that run."""
@@ -228,7 +232,7 @@ class ObjectShape:
     argument: Any = None
     result: Any = None
     byte_arguments: ByteArguments | None = None
-    checked: Callable[[Any, bool, bool], Any] | None = None
+    checked: Callable[[Any, bool], Any] | None = None
 
     @property
     def takes_nothing(self) -> bool:
@@ -336,6 +340,8 @@ class ServerEngine(Engine):
         in place of `respond`. An engine calls this only where those would give the same result.
         `PlainFrames.cut` sets the flag itself, since it reads no frame with any of these fields.
         """
+        if request.user_fields:
+            take_types(request)
         token_concerns_connection = (
             request.token is not None and self.features.token is not TokenPlace.EACH_REQUEST
         )
@@ -587,3 +593,21 @@ class ClientEngine(Engine):
 
     def settle(self, stream_id: int | None, failure: str | None) -> None:
         """Stop waiting for one closed stream, or for all; with a `failure`, report them as lost."""
+
+
+def take_types(request: Request) -> None:
+    """Move `TYPES_FIELD` from the metadata of a request to its content type; see `WithTypes`."""
+    if (fields := request.user_fields) and (text := fields.pop(TYPES_FIELD, "")):
+        request.head = _head_with(request.head.name, request.head.content_type, text)
+        request.user_fields = fields or None
+
+
+@lru_cache(maxsize=256)
+def _head_with(name: tuple[str, str], content_type: int, text: str) -> Head:
+    return Head(*name, WithTypes(content_type, text))
+
+
+@lru_cache(maxsize=256)
+def head_with_types(head: Head, text: str) -> Head:
+    """Do `take_types` for a head that many requests share, as those of the data plane do."""
+    return _head_with(head.name, head.content_type, text)

@@ -130,6 +130,8 @@ CALLS: dict[str, Callable[[], Call]] = {
     "model-reply-dicts": lambda: fetching(new_records(), list[Record]),
     "dataclass": lambda: sending(new_order(PlainOrder, PlainLine)),
     "dataclass-reply": lambda: fetching(new_order(PlainOrder, PlainLine)),
+    "small-model": lambda: echoing(Line(sku="bolt", price=9.5)),
+    "small-dataclass": lambda: echoing(PlainLine("bolt", 9.5)),
     "bytes": lambda: echoing(os.urandom(2**20)),
     "bytes-tls": lambda: echoing(os.urandom(2**20)),
     "idle": lambda: echoing(Item("bolt", 3)),

@@ -48,6 +48,8 @@ ROWS = {
     "model-reply-dicts": Row("200 dicts as a reply of models", "FastAPI"),
     "dataclass": Row("A dataclass argument of 200 lines", "Litestar", calls=40),
     "dataclass-reply": Row("A dataclass reply of 200 lines", "Litestar", calls=40),
+    "small-model": Row("One model each way, with unset fields", "FastAPI", calls=400),
+    "small-dataclass": Row("One dataclass each way", "Litestar", calls=400),
     "bytes": Row("1 MiB of bytes each way", "grpcio", calls=10),
     "bytes-tls": Row("1 MiB of bytes each way, with TLS", "grpcio", calls=10, uses_tls=True),
     "idle": Row("2,000 idle clients, in ms a second", "grpcio", calls=0, clients=2000),

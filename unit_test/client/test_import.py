@@ -165,7 +165,7 @@ def test_a_typed_client_imports_only_what_it_uses_and_all_of_it_before_its_call(
     address: str,
 ) -> None:
     found = modules_of(TYPED_CALL.format(address=address))
-    unused = "libevrpc.call.exceptions.declared", "libevrpc.encoding.typed.models.unset"
+    unused = "libevrpc.call.exceptions.declared", "libevrpc.encoding.typed.models.members"
     assert "libevrpc.protocols.prpc.client" in found
     assert not among(found, (*UNUSED_WITHOUT_A_REGISTRY, *unused))
 

@@ -3,9 +3,12 @@
 import asyncio
 import itertools
 import json
+import copy
+import pickle
 import random
 from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass
+from typing import Annotated
 from datetime import datetime
 from uuid import UUID, uuid4
 
@@ -15,7 +18,7 @@ import pytest
 import libevrpc
 from libevrpc import RpcError, StatusCode
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
-from unit_test.support.models import Cents, state_of
+from unit_test.support.models import state_of
 from unit_test.support.rpc import wait_until
 from unit_test.support.typed import TYPES, Line, Link, Upload, echo_service, exactly
 
@@ -79,7 +82,7 @@ class AsyncOrders(Orders):
 
 class Login(pydantic.BaseModel, extra="forbid"):
     password: pydantic.SecretStr
-    fee: Cents = 0
+    fee: Annotated[float, pydantic.PlainSerializer(lambda it: round(it, -1))] = 0
     roles: list[str] = pydantic.Field(default_factory=list)
     token: UUID = pydantic.Field(default_factory=uuid4)
 
@@ -222,8 +225,11 @@ def test_a_model_keeps_its_secrets_and_unset_fields_in_streams(site, wire, conte
     logins = [Login(password="one", fee=1999), Login(password="two", roles=[])]
     replies = list(accounts.check(logins[0], logins[1:]))
     assert state_of(seen) == state_of(logins)
-    assert [each.fee for each in replies] == [19.99, 0]
-    assert {each.password.get_secret_value() for each in replies} == {"**********"}
+    assert [each.fee for each in replies] == [2000, 0]
+    assert '"password":"**********"' in replies[0].model_dump_json()
+    for each in replies[0], copy.deepcopy(replies[0]), pickle.loads(pickle.dumps(replies[0])):
+        with pytest.raises(libevrpc.UsageError, match="only its mask"):
+            each.password.get_secret_value()
 
 
 @pytest.mark.parametrize(("wire", "content_type"), WIRES)

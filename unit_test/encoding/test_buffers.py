@@ -121,8 +121,7 @@ def test_a_lent_array_is_not_copied(memory_used):
 def test_bytes_that_look_like_an_array_are_not_taken_for_one():
     codec = Codec(tuple[bytes, numpy.ndarray])
     value = Codec(numpy.ndarray).encode(ARRAY)[:100], ARRAY
-    assert not isinstance(codec.lend(value), Pieces)
-    assert codec.lend(value) == codec.encode(value)
+    assert bytes(codec.lend(value)) == codec.encode(value)
 
 
 def test_lending_reports_what_encoding_does():
@@ -130,8 +129,9 @@ def test_lending_reports_what_encoding_does():
         Codec(list[numpy.ndarray]).lend([ARRAY, numpy.array([None])])
 
 
-def test_an_argument_that_is_checked_on_a_copy_is_not_lent():
-    assert type(Codec(Checked).lend(Checked(ARRAY))) is bytes
+def test_an_argument_that_is_checked_on_a_copy_is_lent_too():
+    assert type(lent := Codec(Checked).lend(Checked(ARRAY))) is Pieces
+    assert bytes(lent) == Codec(Checked).encode(Checked(ARRAY))
 
 
 def test_an_abandoned_message_in_a_cycle_is_collected_without_an_error():

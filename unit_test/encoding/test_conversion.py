@@ -264,9 +264,9 @@ class Defaults(NamedTuple):
 
 
 def test_the_defaults_that_msgspec_adds_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(conversion, "VALUES_MAX", 6)  # a tuple counts beside its two defaults
+    monkeypatch.setattr(conversion, "VALUES_MAX", 2)  # each tuple with its defaults counts as one
     assert converter(list[Defaults])([[], []]) == [(1, 2)] * 2
-    with pytest.raises(ProtocolError, match="more than 6 values"):
+    with pytest.raises(ProtocolError, match="more than 2 values"):
         converter(list[Defaults], lenient=True)([[], [], []])
 
 

@@ -25,7 +25,7 @@ from libevrpc.encoding import values
 from libevrpc.encoding.conversion import converter
 from libevrpc.encoding.typed.builder import check_hint
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
-from libevrpc.encoding.typed.memory import BYTES_MAX
+from libevrpc.encoding.typed.writing import BYTES_MAX
 from unit_test.support.typed import TYPES, Address, Cat, Dog, Line, Model, Tree
 
 BOTH = pytest.mark.parametrize("kind", [MSGPACK, JSON])
@@ -225,8 +225,8 @@ class Made:
     ],
 )
 def test_fields_that_are_not_sent_count_as_values(hint, make, kind):
-    assert Codec(hint).limited(200_000).decode(encode(make(30), kind), kind)
-    assert "more than 200000 bytes" in refusal(hint, make(50), kind, 200_000)
+    assert Codec(hint).limited(200_000).decode(encode(make(20), kind), kind)
+    assert "more than 200000 bytes" in refusal(hint, make(400), kind, 200_000)
 
 
 @pytest.mark.slow
@@ -328,7 +328,7 @@ def test_a_model_in_a_request_keeps_its_unset_fields(kind):
     check_hint(Patch)
     (patch := Patch(height=None)).tags.append("changed in place")
     found = Codec(Patch).decode(Codec(Patch).encode(patch, kind), kind)
-    assert (vars(found), found.model_fields_set) == (vars(patch), {"height"})
+    assert (vars(found), found.model_fields_set) == (vars(patch), {"height", "tags", "number"})
     assert b"name" in Codec(Patch, "result", 2002).encode_checked(patch, kind)
 
 
@@ -369,4 +369,4 @@ def test_aliases_are_followed():
     check_hint(lines := names["Many"][Line])
     assert converter(lines)([{"item": "a"}]) == [Line("a")]
     assert Codec(names["Json"]).decode(b"[[1], 2]", JSON) == [[1], 2]
-    assert "valid array" in refusal(names["Json"], ["a"])
+    assert "valid list" in refusal(names["Json"], ["a"])

@@ -1,11 +1,11 @@
 """Each shortcut gives the messages, values and errors of the general way."""
 
+import json
 import math
 import random
+import re
 from collections import OrderedDict
 from dataclasses import dataclass
-from datetime import datetime
-from pathlib import Path
 from typing import Annotated, Any
 from uuid import UUID, uuid4
 
@@ -18,17 +18,19 @@ from pydantic import (
     Json,
     PlainSerializer,
     SecretStr,
+    create_model,
     field_validator,
 )
 
 from libevrpc import RpcError
-from libevrpc.encoding.protobufs import JSON_FOR_HTTP, ContentType
-from libevrpc.encoding.typed import codec, plans
-from libevrpc.encoding.typed.codec import Codec
-from libevrpc.encoding.typed.models import fields
-from unit_test.support.codecs import BOTH, failing, never_dump, one, passed, shown
-from unit_test.support.models import model_kind, state_of, without_excluded
-from unit_test.support.typed import TYPES, Card, Cash, Line, Link, Part, exactly
+from libevrpc.encoding.objects import encode_value
+from libevrpc.encoding.protobufs import ContentType
+from libevrpc.encoding.typed import shortcuts
+from libevrpc.encoding.typed.codec import JSON, Codec
+from libevrpc.encoding.typed.plans import Plan
+from unit_test.support.codecs import BOTH, failing, one, passed, shown
+from unit_test.support.models import state_of
+from unit_test.support.typed import TYPES, Card, Cash, Link, Part, exactly
 
 
 @dataclass
@@ -76,31 +78,14 @@ HINTS = TYPES | {
     "null": (list[str | None], lambda rng: [None, rng.choice(["null", "é", "\x7f", "a"])]),
     "nan": (dict[int, float | None], lambda rng: {1: None, 2: rng.choice([math.nan, math.inf])}),
     "defaults": (Noted, lambda rng: rng.choice([Noted(1), Noted(2, "é", math.nan), {"serial": 3}])),
+    "lossless model": (Part, lambda rng: rng.choice([Part(weight=1), {"weight": 2}])),
     "subclass": (Link, lambda rng: Private("a")),
 }
 
 
-@pytest.mark.parametrize(
-    ("hint", "plan"),
-    [
-        (list[Line], plans.DirectPlan),
-        (Unfit, plans.PackedPlan),
-        (dict[str, datetime], plans.NativePlan),
-        (Any, plans.NativePlan),
-        (list[Path], plans.GeneralPlan),
-        (Part, plans.GeneralPlan),
-        (list[Checked], plans.PostInitPlan),
-    ],
-)
-def test_a_hint_gets_its_plan(hint, plan):
-    assert type(Codec(hint).plan) is plan
-
-
-def general_plan(hint, form):
-    plan = plans.GeneralPlan(hint, form)
-    if isinstance(plans.plan_for(hint, form), plans.PostInitPlan):
-        return plans.PostInitPlan(plan)
-    return plan
+def without_shortcuts(plan, *given, make=Plan.__init__):
+    make(plan, *given)
+    vars(plan).update(_is_packed=False, _for_json=None, is_lossless=False)
 
 
 def outcomes(hint, value, kind):
@@ -110,7 +95,8 @@ def outcomes(hint, value, kind):
         try:
             message = write(made := Codec(hint, "it", errno), value, kind)
             found.append(exactly(made.decode(message, kind)))
-            if "set" not in str(hint):  # its order depends on how it was built
+            # The order of a set depends on how it was built, and an array's data has two forms.
+            if not re.search("set|ndarray|NDArray", str(hint)):
                 found.append(message)
         except RpcError as error:
             found.append(str(error) if errno == 2002 else error.errno)  # either side may refuse
@@ -126,7 +112,9 @@ def test_a_plan_agrees_with_the_general_one(name, kind, monkeypatch):
     wrong = [other(rng) for _, other in rng.sample(list(HINTS.values()), 6)]
     values = [make(rng), make(rng), make(rng), object(), *wrong]
     by_plan = [outcomes(hint, value, kind) for value in values]
-    monkeypatch.setattr(codec, "plan_for", general_plan)
+    monkeypatch.setattr(Plan, "__init__", without_shortcuts)
+    for each in "argument_writer", "result_writer", "model_reader":
+        monkeypatch.setattr(shortcuts, each, lambda *_: None)
     assert [outcomes(hint, value, kind) for value in values] == by_plan
 
 
@@ -136,7 +124,7 @@ class Row:
     note: str = ""
 
 
-@pytest.mark.parametrize("kind", [JSON_FOR_HTTP, ContentType.MSGPACK])
+@pytest.mark.parametrize("kind", [JSON, ContentType.MSGPACK])
 def test_an_iterator_that_fails_is_no_shorter_result(kind):
     rows = Codec(list[Row], "result", 2002)
     with pytest.raises(RpcError, match=r"\[1\]\.note"):
@@ -151,27 +139,12 @@ def test_a_result_has_the_default_that_its_object_leaves_to_the_class():
 
 
 def test_the_keys_of_a_json_result_are_spelled_by_python_and_stay_distinct():
-    assert Codec(dict[float, int], "result", 2002).encode_checked({1e-7: 1}, JSON_FOR_HTTP) == (
+    assert Codec(dict[float, int], "result", 2002).encode_checked({1e-7: 1}, JSON) == (
         b'{"1e-07":1}'
     )
     key = uuid4()
     with pytest.raises(RpcError, match="two keys"):
-        Codec(dict[UUID, int], "result", 2002).encode_checked({key: 1, str(key): 2}, JSON_FOR_HTTP)
-
-
-# -- Pydantic's own dump, beside the writing of each field --------------------------------------
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seeds", [range(n, n + 25) for n in (0, 25, 50, 75)])
-def test_a_dump_arrives_as_the_fields_would(seeds, monkeypatch):
-    cases = []
-    for rng in map(random.Random, seeds):
-        hint, make = model_kind(rng, 1)
-        cases += [(hint, make(rng)) for _ in range(3)]
-    by_dump = [without_excluded(state_of(passed(*each))) for each in cases]
-    never_dump(monkeypatch)
-    assert [without_excluded(state_of(passed(*each))) for each in cases] == by_dump
+        Codec(dict[UUID, int], "result", 2002).encode_checked({key: 1, str(key): 2}, JSON)
 
 
 class Item(BaseModel):
@@ -197,44 +170,29 @@ class Order(BaseModel):
 runs = []
 
 
-@pytest.fixture
-def by_fields(monkeypatch):
-    """The classes of the models that are written field by field."""
-    classes, write = [], fields.FieldWriter.write
-
-    def noting(self, value, *others):
-        if isinstance(value, BaseModel):
-            classes.append(type(value))
-        return write(self, value, *others)
-
-    monkeypatch.setattr(fields.FieldWriter, "write", noting)
-    return classes
-
-
 @BOTH
-def test_an_everyday_order_is_dumped_and_validated_once_on_each_side(kind, by_fields):
+def test_an_everyday_order_is_dumped_and_validated_once_on_each_side(kind):
     order = Order(email="A", items=[Item(), Item(count=2)], payments={"a": [Cash(), Card()]})
     runs.clear()
-    assert state_of(passed(Order, order, kind)) == state_of(order)
-    assert (by_fields, len(runs)) == ([], 2)
+    assert (passed(Order, order, kind), len(runs)) == (order, 2)
 
 
 @pytest.mark.parametrize("more", [{"key": "a"}, {"note": "a"}, {"note": ""}])
-def test_a_field_that_needs_writing_leaves_the_others_to_pydantic(more, by_fields):
-    order = Order(email="a", items=[Item()] * 3, **more)
+def test_a_field_that_needs_writing_leaves_the_others_alone(more):
+    order = Order(id=uuid4(), email="a", items=[Item()] * 3, **more)
     expected = order.model_copy(update={"note": ""})
     expected.model_fields_set.remove("note")  # It is excluded.
     assert state_of(passed(Order, order)) == state_of(expected)
-    assert by_fields == [Order]
 
 
-def test_what_a_dump_would_lose_arrives():
+def test_what_a_dump_would_lose_arrives_or_is_refused():
     order = Order(email="a", items=[Item(), Item()])
     order.items[0].tags.append("changed in place")
-    assert state_of(passed(Order, order)) == state_of(order)
+    assert passed(Order, order) == order
     for hint, value in (Item, item := Item()), (Order, Order(email="a", items=[item])):
         item.tags = iter(["a"])
-        assert "tags=['a']" in repr(passed(hint, value))
+        with pytest.raises(RpcError, match="tags: value cannot be sent: a list_iterator"):
+            passed(hint, value)
 
 
 @pytest.mark.parametrize(
@@ -273,3 +231,56 @@ def test_a_class_cannot_hide_a_change_by_its_own_equality():
 
     with failing("it.x: the value would arrive changed"):
         passed(Equal, Equal(x=1))
+
+
+def test_a_subclass_arrives_as_the_class_of_each_place():
+    class Base(BaseModel):
+        kind: str
+
+    class Admin(Base):
+        key: UUID = Field(default_factory=uuid4)
+
+    class Guest(Base):
+        kind: str = "guest"
+
+    team = create_model("Team", members=(list[Base], ...), lead=(Admin, ...))
+    admin = Admin(kind="admin")
+    assert passed(team, team(members=[admin], lead=admin)).lead == admin
+    assert passed(list[Base], [Guest()]) == [Base(kind="guest")]
+
+
+class Node(BaseModel):
+    parent: Node | None = None
+    children: list[Node] = []
+
+
+def test_a_circle_through_an_unset_field_or_through_data_is_refused():
+    root = Node()
+    root.children.extend([Node(parent=root), Node(parent=root)])
+    data = {"children": []}
+    data["children"] += [data] * 5000
+    for value in root, data:
+        with failing("body: values are nested too deeply"):
+            passed(Node, value)
+
+
+def test_only_the_fields_with_code_are_read_back():
+    order = Order(email="a", items=[Item()])
+    assert Codec(Order).plan.form.adapter.schema.skipped[Order] >= {"items", "id", "payments"}
+    assert "email" not in Codec(Order).plan.form.adapter.schema.skipped[Order]
+    order.email = "A"
+    with failing("it.email: the value would arrive changed"):
+        passed(Order, order)
+
+
+def test_json_has_no_needless_escapes_and_refuses_what_is_not_finite():
+    rng = random.Random(1)
+    texts = ["".join(rng.choices('a"\\\n\0\x7fé名😀\u2028', k=5)) for _ in range(200)]
+    value = [None, 2**70, 0.5, {text: [text] for text in texts}]
+    expected = json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+    assert Codec(Any).encode(value, JSON) == encode_value(value, JSON) == expected
+    for number in math.nan, -math.inf:
+        with failing("[4]: "):
+            Codec(Any).encode([*value, number], JSON)
+        with failing("[1]: "):
+            Codec(Any).encode([None, number], JSON)

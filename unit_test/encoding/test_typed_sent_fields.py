@@ -1,5 +1,6 @@
-"""Which fields a model in an argument sends: its defaults, but no excluded ones."""
+"""Which fields a model in an argument sends: no unset and no excluded ones."""
 
+import contextlib
 import dataclasses
 import enum
 import json
@@ -12,31 +13,20 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
 
-import numpy as np
 import pydantic
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, SecretStr, create_model
 
 import libevrpc
 from libevrpc import RpcClient, RpcError, testing
+from libevrpc.call import defaults
+from libevrpc.call.defaults import Defaults
 from libevrpc.encoding import objects
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec
-from libevrpc.encoding.typed.models import fields
-from unit_test.support.codecs import BOTH, failing, never_dump, one, passed
+from libevrpc.encoding.typed.problems import UnfitError
+from unit_test.support.codecs import BOTH, crossed, failing, one, passed
 from unit_test.support.models import in_dataclass, model_kind, state_of, within, without_excluded
 from unit_test.support.typed import Card, Cash, Colour
-
-
-@pytest.fixture(params=["dumped", "by fields"])
-def both_ways(request, monkeypatch):
-    """Run a test with Pydantic's dump, and with the writing of each field."""
-    if request.param == "by fields":
-        never_dump(monkeypatch)
-
-
-def crossed(own_hint, servers_hint, value, kind=MSGPACK):
-    """Return what the handler of a server with other classes gets."""
-    return Codec(servers_hint).decode(Codec(own_hint).encode(value, kind), kind)
 
 
 def message(hint, value):
@@ -75,6 +65,16 @@ def as_default(hint, make_field):
     return model, lambda _: model(), lambda it: it.x
 
 
+@dataclasses.dataclass
+class Wrapper[T]:
+    x: T
+
+
+def differing(name="currency"):
+    text = f"{name}: this field is not set, and the server's default differs.*; set the field"
+    return pytest.raises(RpcError, match=text)
+
+
 PLACES = {
     "alone": lambda it: (it, lambda it: it, lambda it: it),
     "list": lambda it: (list[it], lambda it: [it, it], lambda it: it[1]),
@@ -85,31 +85,54 @@ PLACES = {
     "union with bytes": lambda it: (list[it | bytes], lambda it: [it], lambda it: it[0]),
     "union in a model": lambda it: in_model(Cash | it | int),
     "root model": lambda it: (pydantic.RootModel[it], pydantic.RootModel[it], lambda it: it.root),
+    "iterable": lambda it: (m := one(Iterable[it]), lambda it: m(x=[it]), lambda it: it.x[0]),
+    "tuple": lambda it: (
+        tuple[Card, it],
+        lambda it: (Card(token=UUID(int=1)), it),
+        lambda it: it[1],
+    ),
+    "generic": lambda it: (Wrapper[it], Wrapper, lambda it: it.x),
     "dataclass": in_class(dataclasses.dataclass),
     "dataclass of Pydantic": in_class(pydantic.dataclasses.dataclass),
     "default instance": lambda it: as_default(it, lambda value: value),
-    "factory": lambda it: as_default(it, lambda value: Field(default_factory=lambda: value)),
 }
 
 
 @pytest.mark.slow
 @BOTH
-@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize("base", [BaseModel, Forbidding, Frozen])
 @pytest.mark.parametrize("place", PLACES)
-def test_the_callers_default_arrives_and_is_set_only_if_it_differs(place, base, kind):
+def test_an_unset_field_stays_unset_or_fails_if_the_defaults_differ(place, base, kind):
     yen = money("JPY", base)
-    hint, around, _ = PLACES[place](yen)
-    value = around(yen(amount=500))
-    assert state_of(passed(hint, value, kind)) == state_of(value)
+    hint, around, inner = PLACES[place](yen)
+    found = inner(passed(hint, around(yen(amount=500)), kind))
+    assert state_of(found) == state_of(yen(amount=500))
     servers_hint, _, inner = PLACES[place](money("USD", base))
-    found = inner(crossed(hint, servers_hint, value, kind))
-    assert (found.currency, found.model_fields_set) == ("JPY", {"amount", "currency"})
+    with differing():
+        crossed(hint, servers_hint, around(yen(amount=500)), kind)
+    if place != "default instance":
+        found = inner(crossed(hint, servers_hint, around(yen(amount=5, currency="JPY")), kind))
+        assert (found.currency, found.model_fields_set) == ("JPY", {"amount", "currency"})
 
 
-def test_a_dict_leaves_the_default_to_the_server():
-    yen, dollars = money("JPY"), money("USD")
-    assert crossed(yen, dollars, {"amount": 500}).currency == "USD"
+@pytest.mark.slow
+@pytest.mark.parametrize("place", PLACES)
+def test_a_field_that_only_one_side_has_fails_no_call(place):
+    older, newer = money("JPY"), money("JPY", note=(str, "a"))
+    newer = create_model("Renamed", __base__=newer)
+    for own, servers in (older, newer), (newer, older):
+        (hint, around, _), (servers_hint, _, inner) = PLACES[place](own), PLACES[place](servers)
+        assert inner(crossed(hint, servers_hint, around(own(amount=500)))) == servers(amount=500)
+
+
+def test_an_unset_field_is_not_sent():
+    yen = money("JPY", tags=(list[str], Field(default_factory=list)))
+    assert message(yen, yen(amount=5)) == b'{"amount":5}'
+
+
+def test_a_key_that_a_dict_lacks_is_an_unset_field():
+    with differing():
+        crossed(money("JPY"), money("USD"), {"amount": 500})
 
 
 def asks_for_amount(value, info):
@@ -118,7 +141,6 @@ def asks_for_amount(value, info):
 
 @pytest.mark.slow
 @BOTH
-@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize(
     ("hint", "default", "other"),
     [
@@ -136,11 +158,12 @@ def asks_for_amount(value, info):
         (int, Field(1, validation_alias="y"), Field(2, validation_alias="y")),
     ],
 )
-def test_each_kind_of_default_arrives(hint, default, other, kind):
+def test_each_kind_of_default_is_compared(hint, default, other, kind):
     own = money("JPY", x=(hint, default))
     value = own(amount=500)
     assert state_of(passed(own, value, kind)) == state_of(value)
-    assert crossed(own, money("USD", x=(hint, other)), value, kind).x == value.x
+    with differing("it.x"):
+        crossed(own, money("JPY", x=(hint, other)), value, kind)
 
 
 class Shade(enum.StrEnum):
@@ -197,18 +220,18 @@ UNFIT = {
 
 @pytest.mark.slow
 @BOTH
-@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize("name", UNFIT)
-def test_a_default_that_cannot_travel_keeps_no_other_from_it(name, kind):
+def test_a_default_that_could_not_travel_stays_unset(name, kind):
     own = money("JPY", ByValue, x=UNFIT[name])
     value = own(amount=500)
     assert state_of(passed(own, value, kind)) == state_of(value)
-    assert crossed(own, money("USD", ByValue, x=UNFIT[name]), value, kind).currency == "JPY"
+    assert state_of(crossed(own, money("JPY", ByValue, x=UNFIT[name]), value, kind).x) == state_of(
+        value.x
+    )
 
 
 @pytest.mark.slow
 @BOTH
-@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize(
     ("hint", "own", "same", "other"),
     [
@@ -221,7 +244,12 @@ def test_a_default_that_cannot_travel_keeps_no_other_from_it(name, kind):
         (list[int], {0, 8}, {8, 0}, [1]),  # the two sets have different orders
         (bytes, b"\xff", b"\xff", b"a"),
         (Store, LocalStore(), LocalStore(), Store(size=1)),
-        (Store, LocalStore(), LocalStore(), create_model("Cache", __base__=LocalStore)()),
+        (
+            Store,
+            LocalStore(),
+            LocalStore(),
+            create_model("Cache", __base__=Store, path=(str, "b"))(),
+        ),
         (Any, abs, abs, 1),
     ],
 )
@@ -234,44 +262,69 @@ def test_a_default_that_cannot_travel_must_be_the_servers(hint, own, same, other
         return crossed(list[callers], list[servers], [callers(amount=5, **given)], kind)[0]
 
     assert (arrived(same).rate, arrived(same).model_fields_set) == (own, {"amount"})
-    with pytest.raises(RpcError, match=r"Loan\.rate was not set.* set the field"):
+    with differing(r"it\[0\]\.rate"):
         arrived(other)
     assert arrived(other, rate=other).model_fields_set == {"amount", "rate"}
 
 
-def test_a_stated_default_shows_nothing_and_ignores_what_varies():
-    def model():
-        more = {"key": (UUID, Field(default_factory=uuid4)), "password": (str, "private")}
-        return money("JPY", x=(Store, create_model("Remote", __base__=Store, **more)()))
-
-    own = model()
-    assert b"private" not in message(own, own(amount=5))
-    assert crossed(own, model(), own(amount=5)).model_fields_set == {"amount"}
+def test_the_table_shows_no_default():
+    table = Defaults({"it": money("private")}).table
+    assert (len(table) < 30, "private" in table) == (True, False)
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("table", ["x", ";", "a,b.7", "a,b.-", ",.1;,.0" * 3])
+def test_a_table_of_another_form_fails_at_most_its_call(table):
+    key = Defaults({"it": money("JPY")}).table.split(",")[1][:4]
+    with contextlib.suppress(UnfitError):
+        Defaults({"it": (yen := money("JPY"))}).check(
+            table.replace("b", key), {"it": yen(amount=1)}
+        )
+    with pytest.raises(UnfitError, match="table of the caller's defaults is damaged"):
+        Defaults({"it": yen}).check(f"a,{key}.7", {})
+
+
+def test_one_digest_stands_for_a_table_that_is_too_long(monkeypatch):
+    monkeypatch.setattr(defaults, "TABLE_CHARACTERS_MAX", 10)
+    yen = money("JPY")
+    assert crossed(yen, money("JPY"), yen(amount=1)).currency == "JPY"
+    with differing():
+        crossed(yen, money("JPY", note=(str, "")), yen(amount=1))
+
+
+def test_a_value_that_the_receiver_could_not_make_again_is_sent_and_counts_as_set():
+    tenant = ["client"]
+    model = one(str, Field(default_factory=lambda: tenant[0]))
+    sent = message(model, model())
+    tenant[0] = "server"
+    found = Codec(model).decode(sent, JSON)
+    assert (found.x, found.model_fields_set) == ("client", {"x"})
+
+
+def test_the_server_checks_what_the_factories_within_a_default_model_have_made():
+    tenant = ["client"]
+    inner = one(str, Field(default_factory=lambda: tenant[0]))
+    outer = one(inner, Field(default_factory=inner))
+    assert not passed(outer, value := outer()).model_fields_set
+    tenant[0] = "server"
+    with differing("it.x"):
+        passed(outer, value)
+    assert passed(outer, outer()).x.x == "server"  # It is no longer the default, so it is sent.
+
+
 @BOTH
 @pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
-@pytest.mark.parametrize("hint", [float, Decimal])
-def test_a_model_with_nothing_else_to_send_sends_its_whole_numbers(hint, extra, kind):
-    own = one(hint, 30, extra=extra)
+def test_a_model_may_have_nothing_to_send(extra, kind):
+    own = one(float, 30, extra=extra)
     assert state_of(passed(own, own(), kind)) == state_of(own())
-    assert crossed(own, one(hint, 5), own(), kind).x == 30
     found = passed(holder := one(money("JPY") | own), holder(x=own()), kind).x
     assert (type(found), found.x, found.model_fields_set) == (own, 30, set())
 
 
-def test_a_model_with_nothing_to_send_leaves_only_none_to_the_server():
-    patch, options = one(int, None), one(Path, "a")
-    assert message(patch, patch()) == b"{}"
-    assert message(patch, create_model("Longer", __base__=patch, y=(int, 1))()) == b"{}"
-    with pytest.raises(RpcError, match=r"\.x is not set.* set the field"):
-        message(options, options())
-    (cart := money("JPY", x=(list[options], []))(amount=1)).x.append(options())
-    with pytest.raises(RpcError, match=r"x\[0\]: .* is not set"):
-        message(type(cart), cart)
-    holder = money("JPY", x=(options, options()))
-    assert passed(holder, holder(amount=1)) == holder(amount=1)
+def test_a_model_that_only_its_unset_fields_would_identify_is_refused():
+    short, long = one(int), create_model("Long", x=(int, ...), y=(int, 0))
+    with failing("it: a Long would arrive as an One"):
+        passed(short | long, long(x=1))
+    assert passed(short | long, long(x=1, y=0)) == long(x=1)
 
 
 class Lowering(BaseModel):
@@ -292,7 +345,7 @@ def test_a_default_that_the_model_would_change_is_not_replaced(base, hint, own, 
         for default in (own, other)
     )
     assert crossed(callers, callers, callers(amount=5), kind).model_fields_set == {"amount"}
-    with pytest.raises(RpcError, match="currency was not set"):
+    with differing():
         crossed(callers, servers, callers(amount=5), kind)
 
 
@@ -307,7 +360,6 @@ class Noting(BaseModel):
 
 @pytest.mark.slow
 @BOTH
-@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize(
     "place", sorted(PLACES.keys() - {"union", "union in a model", "union with bytes"})
 )
@@ -322,43 +374,38 @@ def test_the_servers_validators_do_not_see_a_default_that_both_sides_have(place,
     assert found._given == found.model_fields_set == {"amount"}  # noqa: SLF001
 
 
-def test_each_member_of_a_tagged_union_drops_only_its_own_defaults():
+def test_each_member_of_a_tagged_union_has_its_own_defaults():
     def union(*currencies):
         tags = ({"tag": (Literal[tag], tag)} for tag in "ab")
-        kinds = [money(each, Noting, **tag) for each, tag in zip(currencies, tags, strict=True)]
+        kinds = [money(each, **tag) for each, tag in zip(currencies, tags, strict=True)]
+        kinds = [create_model(name, __base__=e) for name, e in zip("AB", kinds, strict=True)]
         return kinds, list[Annotated[kinds[0] | kinds[1], Field(discriminator="tag")]]
 
     (kinds, own), (_, servers) = union("JPY", "JPY"), union("JPY", "USD")
-    found = crossed(own, servers, [each(amount=5) for each in kinds])
-    assert [each.currency for each in found] == ["JPY", "JPY"]
-    assert ["currency" in each._given for each in found] == [False, True]  # noqa: SLF001
+    assert crossed(own, servers, [kinds[0](amount=5)])[0].model_fields_set == {"amount", "tag"}
+    with differing(r"it\[1\]\.currency"):
+        crossed(own, servers, [each(amount=5) for each in kinds])
 
 
-def test_a_default_is_kept_for_a_map_or_a_sender_that_needs_it():
-    yen = money("JPY")
+def test_a_model_under_any_has_all_its_fields():
     whole = {"amount": 500, "currency": "JPY"}
-    assert crossed(one(yen), one(Any), one(yen)(x=yen(amount=500))).x == whole
-    text = b'{"amount": {"**unset": ["currency"]}, "amount": 500, "currency": "JPY"}'
-    assert Codec(money("JPY", Noting)).decode(text, JSON)._given == whole.keys()  # noqa: SLF001
+    model = one(Any)
+    assert passed(model, model(x=money("JPY")(amount=500))).x == whole
 
 
-@pytest.mark.parametrize("entry", ["x=", "x=[[[[", "x=" + "[" * 100_000, "x=NaN"], ids=len)
-def test_a_damaged_default_in_a_mark_is_refused(entry):
-    mark = json.dumps({"**unset": ["unknown=1", entry]})
-    text = f'{{"amount": {mark}, "amount": 5}}'
-    with pytest.raises(RpcError, match="was not set") as caught:
-        Codec(money("JPY", x=(float, 0))).decode(text.encode(), JSON)
-    assert len(caught.value.text) < 1000
+def test_a_dataclass_in_place_of_the_model_has_its_defaults_compared_too():
+    def plain(currency):
+        return dataclasses.make_dataclass("Money", [("amount", int), ("currency", str, currency)])
+
+    yen = money("JPY")
+    assert crossed(yen, plain("JPY"), yen(amount=1)).currency == "JPY"
+    with differing():
+        crossed(yen, plain("USD"), yen(amount=1))
 
 
 def test_an_invalid_default_instance_is_found_without_any_validator():
     model = money("JPY", x=UNFIT["invalid instance"])
     assert passed(model, model(amount=1)) == model(amount=1)
-
-
-def test_a_default_that_only_json_lacks_travels_in_msgpack():
-    own = one(float, math.inf)
-    assert crossed(own, one(float, 1.0), own()).x == math.inf
 
 
 def test_a_default_that_is_an_iterator_is_not_used_up():
@@ -396,78 +443,43 @@ class Wrapped(BaseModel):
     ("base", "given"),
     [(Exclusive, {"amount": 5, "by_id": 1, "key": "/w=="}), (Wrapped, {"data": {"amount": 5}})],
 )
-def test_code_of_the_whole_model_keeps_no_default_from_travelling(base, given, kind):
+def test_code_of_the_whole_model_sees_no_unset_field(base, given, kind):
     value = (own := money("JPY", base))(**given)
     assert state_of(passed(own, value, kind)) == state_of(value)
-    assert crossed(own, money("USD", base), value, kind).currency == "JPY"
+    with differing():
+        crossed(own, money("USD", base), value, kind)
 
 
-def test_defaults_travel_beside_a_field_that_is_cleaned_up():
-    stripped = Annotated[str, AfterValidator(str.strip)]
-    own = money("JPY", x=(stripped, ""))
-    (value := own(amount=500)).x = " a "
-    found = crossed(own, money("USD", x=(stripped, "")), value)
-    assert (found.currency, found.x) == ("JPY", "a")
-
-
-def test_only_none_is_left_to_the_server_where_no_mark_arrives():
-    lazy = one(Iterable[money("JPY", note=(str | None, None))])
-    whole = {"amount": 1, "currency": "JPY"}
-    [found] = passed(lazy, lazy(x=[whole])).x
-    assert found.model_fields_set == whole.keys()
-    with pytest.raises(RpcError, match=r"Money\.currency is not set.* annotate a list"):
-        message(lazy, lazy(x=[{"amount": 1}]))
-    with pytest.raises(RpcError, match=r"Money\.rate is not set.* pass a dict"):
-        message(own := money("JPY", Wrapped, rate=(float, 0)), own(data={"amount": 1}))
-
-
-def test_a_model_within_json_is_sent_whole():
+def test_a_model_within_json_has_its_defaults_compared():
     own, servers = (one(pydantic.Json[money(each)]) for each in ("JPY", "USD"))
-    assert crossed(own, servers, own(x='{"amount": 1}')).x.currency == "JPY"
+    with differing():
+        crossed(own, servers, own(x='{"amount": 1}'))
 
 
-def test_a_default_is_dropped_only_for_its_own_type_and_a_certain_class():
+def test_a_default_is_compared_with_its_type():
     own = money("JPY", x=(Any, False))
-    assert crossed(own, money("JPY", x=(Any, 0)), own(amount=1)).x is False
-    either = one(own | dict[str, Any])
-    found = crossed(
-        either, one(money("JPY", y=(int, ...)) | dict[str, Any]), either(x=own(amount=1))
-    )
-    assert found.x == {"amount": 1, "currency": "JPY", "x": False}
+    with differing("it.x"):
+        crossed(own, money("JPY", x=(Any, 0)), own(amount=1))
 
 
-@pytest.mark.usefixtures("both_ways")
 def test_a_default_that_was_changed_in_place_arrives():
     model = create_model("Both", tags=(list[str], []), price=(yen := money("JPY"), yen(amount=1)))
     (value := model()).price.currency = "JPY"
-    assert state_of(passed(model, value)) == state_of(value)
+    found = passed(model, value)
+    assert (found, found.model_fields_set) == (value, {"price"})
+    assert found.price.model_fields_set == {"amount", "currency"}
     value.tags.append("a")
-    assert state_of(passed(model, value)) == state_of(value)
-
-
-@pytest.mark.parametrize("name", ["None", "int for float", "crash", "within an instance"])
-def test_usual_defaults_are_left_to_pydantic(name, monkeypatch):
-    monkeypatch.delattr(fields.FieldWriter, "write")
-    model = money("JPY", x=UNFIT[name], card=(Card, Field(default_factory=Card)))
-    assert b"JPY" in message(list[model], [model(amount=1)])
+    assert passed(model, value).tags == ["a"]
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("both_ways")
 @pytest.mark.parametrize("seeds", [range(n, n + 40) for n in (0, 40)])
 def test_seeded_models_arrive_with_their_values_and_set_fields(seeds):
-    refusals = []
     for rng in map(random.Random, seeds):
         kind = model_kind(rng, 2)
         hint, make = rng.choice([kind, within(rng, kind), in_dataclass(kind)])
-        try:
-            found = passed(hint, value := make(rng), rng.choice([MSGPACK, JSON]))
-        except RpcError as error:  # a model has no field to send
-            refusals.append(error.text)
-        else:
-            assert without_excluded(state_of(found)) == without_excluded(state_of(value))
-    assert len(refusals) <= 1
-    assert all("the server might give it another default" in each for each in refusals)
+        found = passed(hint, value := make(rng), rng.choice([MSGPACK, JSON]))
+        assert without_excluded(state_of(found)) == without_excluded(state_of(value))
 
 
 # -- excluded fields --------------------------------------------------------------------------
@@ -486,9 +498,7 @@ class Account:
 
 @pytest.mark.slow
 @BOTH
-@pytest.mark.parametrize(
-    "place", [each for each in PLACES if each not in ("default instance", "factory")]
-)
+@pytest.mark.parametrize("place", [each for each in PLACES if each != "default instance"])
 def test_an_excluded_field_with_a_default_stays_with_the_caller(place, kind):
     hint, around, inner = PLACES[place](Login)
     login = Login(user="ada", password="private")
@@ -520,7 +530,8 @@ def test_the_dump_of_a_base_class_is_no_last_resort():
     public = money("JPY", x=(Annotated[str, AfterValidator(str.strip)], ""))
     private = create_model("Private", __base__=public, currency=(str, Field("", exclude=True)))
     (value := private(amount=1, currency="private")).x = " a "
-    assert b"private" not in message(public, value)
+    with failing("x: the value would arrive changed"):
+        message(public, value)
 
 
 def test_an_excluded_tag_still_chooses_its_class():
@@ -537,7 +548,7 @@ def test_a_result_follows_no_rule_for_arguments():
     value = login.model_construct(x="0001-01-01", key=SecretStr("a"), y=1)
     sent = Codec(login, "it", 2002).encode_checked(value, JSON)
     assert json.loads(sent) == {"x": "0001-01-01", "key": "**********"}
-    assert b"private" in Codec(Any, "", 2002).encode_checked(Account("private"), JSON)
+    assert b"private" not in Codec(Any, "", 2002).encode_checked(Account("private"), JSON)
 
 
 # -- changes and arrays -----------------------------------------------------------------------
@@ -561,12 +572,6 @@ Counted = one(Annotated[int, AfterValidator(lambda x: x + 1)])
 def test_an_argument_that_would_arrive_changed_is_refused(hint, value):
     with failing("it"):
         passed(hint, value, JSON)
-
-
-def test_defaults_travel_in_an_argument_with_borrowed_arrays():
-    yen = money("JPY")
-    codec = Codec(tuple[np.ndarray, yen])
-    assert b"JPY" in bytes(codec.lend((np.ones(100_000), yen(amount=1))))
 
 
 # -- clients and servers ----------------------------------------------------------------------
@@ -616,8 +621,19 @@ class OldBank:
 def test_proxies_streams_and_calls_by_name_follow_the_same_rules(wire):
     value = Yen(amount=500, note="a")
     with testing.serve(Bank()) as served, RpcClient(served.address, wire=wire) as client:
-        assert client.proxy(OldBank).pay(value) == client.call("Bank.pay", value) == "JPY "
-        assert client.proxy(OldBank).pay_all(iter([value])) == ["JPY "]
+        old = client.proxy(OldBank)
+        compressed = libevrpc.ClientController()
+        compressed.compress_type = libevrpc.CompressType.GZIP
+        for call in (
+            old.pay,
+            lambda it: old.pay_all(iter([it]))[0],
+            lambda it: client.future(old.pay, it).result(),
+            lambda it: client.call("Bank.pay", it),
+            lambda it: client.call("Bank.pay", it=it, controller=compressed),
+        ):
+            with differing():
+                call(value)
+            assert call(Yen(amount=500, currency="JPY", note="a")) == "JPY "
         assert client.proxy(Bank).extra(Longer(x=1)) == {}
         with pytest.raises(RpcError, match="would arrive changed"):
             client.call("Bank.halved", Halved(8))

@@ -10,6 +10,7 @@ import http.client
 import json
 import os
 import random
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -29,7 +30,6 @@ from libevrpc import testing
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec
 from libevrpc.encoding.typed.json_schemas import schemas_of
 from unit_test.support.models import (
-    Cents,
     in_dataclass,
     model_kind,
     result_kind,
@@ -109,19 +109,14 @@ def test_an_argument_arrives_as_in_a_local_call(seed):
     rng = random.Random(seed)
     kind = nested(rng, model_kind(rng, 2))
     hint, make = in_dataclass(kind) if seed % 4 == 0 else kind
-    # Seed 1 draws a model that has no field to send, and so cannot tell which ones are unset.
-    refusal = pytest.raises(libevrpc.RpcError, match="might give it another default")
-    with Both(hint) as both, refusal if seed == 1 else contextlib.nullcontext():
+    with Both(hint) as both:
         for value in (make(rng) for _ in range(4)):
             sent = without_excluded(state_of(value))
             for proxy in both.proxies:
                 proxy.take(value)
                 assert without_excluded(state_of(both.taken.pop())) == sent
-            # A call by name cannot know what to leave out. With seed 26, it sends an unset field
-            # that the server then counts as set.
-            if "Stored(" not in repr(value) and seed != 26:
-                both.served.client.future("Both.take", value).result()
-                assert without_excluded(state_of(both.taken.pop())) == sent
+            both.served.client.future("Both.take", value).result()
+            assert without_excluded(state_of(both.taken.pop())) == sent
             body = json.dumps({"value": json.loads(Codec(hint).encode(value, JSON))}).encode()
             assert b"salt" not in body
             assert both.ours("take", body) is both.theirs("take", body) is None
@@ -162,7 +157,13 @@ def test_a_result_is_the_json_of_fastapi(seed):
             text = json.dumps(readable(expected))
             read = pydantic.TypeAdapter(hint).validate_json(text, by_name=True)
             for proxy in both.proxies:
-                assert state_of(proxy.give(), {"token"}) == state_of(read, {"token"})
+                try:
+                    found = proxy.give()
+                except libevrpc.RpcError as error:  # `Cents` changes again at each writing.
+                    assert "would arrive changed" in error.text  # noqa: PT017
+                    assert re.search(r"\d\.\d", text)
+                else:
+                    assert state_of(found, {"token"}) == state_of(read, {"token"})
 
 
 class Table(orm.DeclarativeBase):
@@ -192,7 +193,7 @@ class Member(BaseModel, from_attributes=True, alias_generator=to_camel, populate
 
 
 class Team(BaseModel, from_attributes=True):
-    budget: Cents
+    budget: Annotated[float, pydantic.PlainSerializer(lambda it: round(it, -1))]
     size: int = 0
     members: list[Member] = []
 
@@ -226,14 +227,10 @@ def session():
 def test_rows_of_sqlalchemy_are_read_by_their_attributes(session, hint, query):
     with Both(hint, lambda: session.expire_all() or query(session)) as both:
         expected = both.theirs("give")
-        assert "19.99" in json.dumps(expected)
+        assert "2000" in json.dumps(expected)
         assert both.ours("give") == expected
         read = pydantic.TypeAdapter(hint).validate_json(json.dumps(expected))
         assert [each.give() for each in both.proxies] == [read, read]
-
-
-class Stored(BaseModel):
-    data: pydantic.Json[list[int]]
 
 
 class Score(BaseModel):
@@ -273,7 +270,6 @@ DIFFERENCES = {
         "PT1H",
         "PT3600S",
     ),
-    "a Json field stays text": (Stored, lambda: Stored(data="[1]"), {"data": [1]}, {"data": "[1]"}),
     "outside a model, text is no number": (int, lambda: "1", 1, REFUSED),
     # FastAPI changes these values under the status 200.
     "a missing field fails": (Score, Score.model_construct, {}, REFUSED),
@@ -297,6 +293,13 @@ DIFFERENCES = {
 def test_the_known_differences(hint, give, theirs, ours):
     with Both(hint, give) as both:
         assert (both.theirs("give"), both.ours("give")) == (theirs, ours)
+
+
+def test_a_json_field_is_text_only_for_a_proxy():
+    model = pydantic.create_model("Stored", data=(pydantic.Json[list[int]], ...))
+    with Both(model, lambda: model(data="[1]")) as both:
+        assert both.theirs("give") == both.ours("give") == {"data": [1]}
+        assert [each.give().data for each in both.proxies] == [[1], [1]]
 
 
 @pytest.mark.slow

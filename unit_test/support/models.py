@@ -4,6 +4,7 @@ import base64
 import dataclasses
 import itertools
 import random
+import re
 import types
 from collections.abc import Callable
 from datetime import date, datetime, timedelta
@@ -173,15 +174,26 @@ def state_of(value, ignored=()):
 
 
 def without_excluded(value):
-    """Return `state_of` a value, without the fields that stay with the caller."""
+    """Return `state_of` a value, without the fields that stay with the caller.
+
+    Tags and the values of factories do not show as set, since they may be sent though unset.
+    """
     match value:
         case (type() as kind, dict(parts), set(names), extra):
             own = kind.model_fields
             kept = {name for name in own if own[name].exclude and not own[name].is_required()}
             parts = {name: each for name, each in parts.items() if name not in kept}
-            return kind, without_excluded(parts), names - kept, extra
+            sent = {name for name in own if name == "tag" or _may_be_sent(own[name])}
+            return kind, without_excluded(parts), names - kept - sent, extra
         case dict():
             return {key: without_excluded(each) for key, each in value.items()}
         case list() | tuple():
             return list(map(without_excluded, value))
     return value
+
+
+def _may_be_sent(field):
+    """Return True for a field whose default a factory makes, or has a model with such a field."""
+    return field.default_factory is not None or bool(
+        re.search("(Model|Stored)", repr(field.default))
+    )

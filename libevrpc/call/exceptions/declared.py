@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 from collections.abc import Mapping
 from enum import Enum
 from typing import Any, ClassVar, get_origin
@@ -16,14 +17,20 @@ from libevrpc.call.exceptions.classes import (
     passes_args,
     set_attributes,
 )
-from libevrpc.call.exceptions.keys import CODES, FIELDS_KEY, MEMBERS_KEY, NAME_KEY, STATE_KEY
+from libevrpc.call.exceptions.keys import (
+    CODES,
+    FIELDS_KEY,
+    MEMBERS_KEY,
+    NAME_KEY,
+    OLD_MEMBERS_KEY,
+    STATE_KEY,
+)
 from libevrpc.call.exceptions.stand_in import stand_in
 from libevrpc.call.exceptions.state import ErrorState, FieldValue, is_plain, resolved
 from libevrpc.call.exceptions.wording import Wording, names_in
 from libevrpc.encoding.hints import UnreadableHintError, annotations_of, hint_of
 from libevrpc.encoding.typed.builder import check_hint
-from libevrpc.encoding.typed.codec import Codec
-from libevrpc.encoding.typed.models.mark import split_note, with_note
+from libevrpc.encoding.typed.codec import OLD_MARKS, Codec
 from libevrpc.encoding.typed.places import IMPORT_IT
 from libevrpc.encoding.typed.writing import JSON
 from libevrpc.errors import (
@@ -40,6 +47,7 @@ log = get_logger("libevrpc.call.declared_errors")
 FIELDS_BYTES_MAX = 32 * 1024
 """Half of the default of `header_bytes_max`, above which a client ends the connection."""
 _MISSING = object()
+_NOT_ASCII = re.compile(r"[^\x00-\x7e]+")
 
 
 class DeclaredError:
@@ -117,13 +125,17 @@ class DeclaredError:
         return RpcError(self.code, text, details=details)
 
     def _encode(self, fields: dict[str, Any]) -> tuple[str, str]:
-        """Return the JSON of fields, and its note, whose whitespace no header could carry."""
-        text, note = split_note(self.codec.encode_checked(fields, JSON))
-        return text.decode(), note.decode()
+        """Return the JSON of fields and that of the names of their unions' members, in ASCII."""
+        message, names = self.codec.named_result(fields, JSON)
+        text = _NOT_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], message.decode())
+        return text, json.dumps(names, separators=(",", ":")) if names else ""
 
     def _decode(self, text: str, note: str) -> dict[str, Any]:
-        message = with_note(text.encode(errors="replace"), note.encode(errors="replace"))
-        sent = msgspec.structs.asdict(self.codec.decode(message, JSON))
+        try:
+            names = msgspec.json.decode(note or "[]", type=list[tuple[list[Any], str]])
+        except ValueError as exc:
+            raise RpcError.from_errno(Errno.BAD_RESPONSE, f"{MEMBERS_KEY}: {exc}") from None
+        sent = msgspec.structs.asdict(self.codec.decode(text.encode(errors="replace"), JSON, names))
         return {name: value for name, value in sent.items() if value is not msgspec.UNSET}
 
     def _unsent_records(self, exception: BaseException) -> list[tuple[Any, Any]]:
@@ -160,6 +172,8 @@ class DeclaredError:
         Raises:
             RpcError: 2002, they do not fit.
         """
+        if OLD_MEMBERS_KEY in details:
+            raise RpcError.from_errno(Errno.BAD_RESPONSE, f"{self.name}: {OLD_MARKS}server")
         fields = self._decode(details.get(FIELDS_KEY, "{}"), details.get(MEMBERS_KEY, ""))
         state = ErrorState.read(details.get(STATE_KEY, "{}"), {*self._builtin, *self._untyped})
         fields |= {name: each for name, each in state.attributes.items() if name in self._untyped}

@@ -47,9 +47,8 @@ from libevrpc.encoding.hints import (
     shown,
     signature_of,
 )
-from libevrpc.encoding.typed import forms, records
+from libevrpc.encoding.typed import containers, forms, records
 from libevrpc.encoding.typed.builder import form_of
-from libevrpc.encoding.typed.choice_lists import ChoiceListForm
 from libevrpc.encoding.typed.choices import ChoiceForm
 from libevrpc.encoding.typed.definitions import hidden_fields
 from libevrpc.encoding.typed.libraries import ARRAYS, MAPS, describes_field
@@ -159,18 +158,16 @@ class _Types:
         """Describe a form whose parts have been described."""
         kind = origin_of(bare(form.hint))
         match form:
-            case ChoiceListForm():
-                return parts[0]
             case ChoiceForm():  # The form of a member may depend on the other members.
                 marked = with_marks(_union(parts), marks_of(form.hint))
                 return with_rules(marked, {}, is_opaque=True)
-            case forms.UnionForm():
+            case containers.UnionForm():
                 return _union(parts)
-            case forms.TupleForm():
+            case containers.TupleForm():
                 return Type("tuple", parts=parts)
-            case forms.ArrayForm():
+            case containers.ArrayForm():
                 return Type(_array_kind(form.make), parts=parts)
-            case forms.MapForm():
+            case containers.MapForm():
                 return Type("dict", parts=parts)
             case forms.ConvertedForm() if kind in REGISTERED:
                 return with_rules(parts[0], {}, [f"the conversion of {kind.__name__}"])
@@ -296,7 +293,7 @@ class _Types:
 
     def _class_of_form(self, form: RecordForm) -> Class:
         record = form.record
-        parts = dict(zip(form.fields, form.parts, strict=True))
+        parts = dict(zip(form.fields, form.parts, strict=False))
         fields = []
         if record.tag:
             key, tag = record.tag
@@ -307,7 +304,10 @@ class _Types:
             found = self._of_form(parts[field]) if field in parts else self.of(field.hint)
             fields.append(_field(record, field, found, field in form.unfit_defaults))
         extra: Any = "forbid" if record.forbids_unknown else "ignore"
-        return Class(tuple(fields), record.is_array, extra, code=_code_of(record))
+        limits = {}
+        if record.extra is not NODEFAULT:
+            extra, limits = "allow", {"extra fields": shown(record.extra)}
+        return Class(tuple(fields), record.is_array, extra, limits, _code_of(record))
 
     def _class_of_hints(self, record: Record, config: Config) -> Class:
         fields = []
@@ -316,9 +316,8 @@ class _Types:
             hint = record.unreadable if record.unreadable and field.hint is Any else field.hint
             found = with_marks(self._of_hint(hint, config), _without_meta(field.marks))
             code = ["a validator"] * field.has_validator + ["a serializer"] * len(field.serializers)
-            code += ["exclude_if"] * field.has_exclusion_rule + ["init=False"] * (
-                not field.is_in_init
-            )
+            code += ["exclude_if"] * bool(field.exclude_if)
+            code += ["init=False"] * (not field.is_in_init)
             found = with_rules(found, {}, code, bool(field.serializers))
             place = place_of(field.hint)
             is_unfit = field.default is None and not (place.is_open or NoneType in place.classes)
@@ -345,10 +344,10 @@ def _field(record: Record, field: records.Field, found: Type, has_unfit_default:
         default = HIDDEN if is_hidden else constant(value)
     left_out_of: tuple[Position, ...] = ()
     is_omitted = record.omits_defaults and not field.may_vary
-    if is_omitted or default is UNSET or has_unfit_default or field.has_exclusion_rule:
+    if is_omitted or default is UNSET or has_unfit_default or field.exclude_if:
         left_out_of = _BOTH
     elif field.is_excluded or (is_model(record.kind) and not field.may_vary):
-        # A proxy sends a model's default, but its field counts as set if the server has another.
+        # A proxy leaves out a model's default, and the call fails if the server has another.
         left_out_of = ("requests",)
     reads = tuple(".".join(map(str, path)) for path in field.read_paths)
     return Field(

@@ -30,26 +30,14 @@ from libevrpc.encoding.hints import (
     shown,
     union_of,
 )
-from libevrpc.encoding.typed.choice_lists import ChoiceListForm
 from libevrpc.encoding.typed.choices import ChoiceForm
-from libevrpc.encoding.typed.forms import (
-    AnyForm,
-    ArrayForm,
-    ConvertedForm,
-    Form,
-    MapForm,
-    PydanticForm,
-    TupleForm,
-    UnionForm,
-    WireTypes,
-    forms_in,
-)
+from libevrpc.encoding.typed.containers import ArrayForm, MapForm, TupleForm, UnionForm
+from libevrpc.encoding.typed.forms import AnyForm, ConvertedForm, Form, PydanticForm, forms_in
 from libevrpc.encoding.typed.libraries import (
     ARRAYS,
     HINT_ERRORS,
     MAPS,
     describes_field,
-    differs_beyond_bytes,
     differs_in_pydantic,
     is_constraint,
     is_for_pydantic,
@@ -66,15 +54,16 @@ from libevrpc.encoding.typed.other_types import (
     is_model,
 )
 from libevrpc.encoding.typed.own_types import REGISTERED, Conversion, conversion_of
-from libevrpc.encoding.typed.places import (
-    IMPORT_IT,
-    hints_in,
-    identity_of,
-    place_of,
-    records_in,
+from libevrpc.encoding.typed.places import IMPORT_IT, hints_in, identity_of, place_of, records_in
+from libevrpc.encoding.typed.record_form import (
+    OpenDictForm,
+    Parameters,
+    ParametersForm,
+    RecordForm,
+    Tag,
 )
-from libevrpc.encoding.typed.record_form import RecordForm, Tag
-from libevrpc.encoding.typed.records import Record, literals_of, record_of
+from libevrpc.encoding.typed.records import Record, kept_by_hint, literals_of, record_of
+from libevrpc.encoding.typed.untyped import is_plain_enum
 from libevrpc.errors import UsageError
 
 
@@ -90,11 +79,11 @@ def check_hint(hint: Hint) -> None:
         if each.classes & {msgspec.Raw, msgspec.msgpack.Ext}:
             text = "msgspec's Raw and Ext cannot be carried, since they differ in JSON and msgpack"
             raise UsageError(text)
-        if isinstance(each, ChoiceForm | ChoiceListForm):
+        if isinstance(each, ChoiceForm | OpenDictForm):
             read_alone += each.parts
     try:
         for each in read_alone:
-            msgspec.json.Decoder(WireTypes().of(each))
+            each.decoders  # noqa: B018 - msgspec checks the wire type as it makes them
     except NameError as exc:
         raise UsageError(f"{exc}; {IMPORT_IT}") from None
     except HINT_ERRORS as exc:
@@ -125,43 +114,45 @@ def is_basic(hint: Hint) -> bool:
     return builder.is_basic
 
 
-def is_choice(hint: Hint) -> bool:
-    """Return True if a hint is a union that travels as a `ChoiceForm`."""
+def form_if_any(hint: Hint) -> Form | None:
+    """Return the form of a hint in arguments; None if only a plain object can take it."""
     try:
-        return isinstance(form_of(hint), ChoiceForm)
+        check_hint(hint)
     except UsageError:
-        return False
+        return None
+    return form_of(hint)
 
 
-def form_of(hint: Hint, *, for_results: bool = False) -> Form:
-    """Return the form of a hint. Raises as `check_hint`.
+def form_of(hint: Hint, for_results: bool = False) -> Form:
+    """Return the form of a hint in arguments or in results. Raises as `check_hint`."""
+    return _form_of(hint, for_results, *map(id, REGISTERED.values()))
 
-    Args:
-        for_results: msgspec is to build no class that has a `__post_init__` or unfit defaults.
-    """
+
+@kept_by_hint
+def _form_of(hint: Hint, for_results: bool, *registrations: int) -> Form:
     root = _Builder(for_results).form(hint)
     forms = forms_in(root)
-    _spread_conversions(forms)
+    _spread(forms)
     for each in forms:
         if isinstance(each, PydanticForm) and (problem := _problem_for_pydantic(each)):
             raise UsageError(f"{each.label}{shown(each.hint)} cannot be carried: {problem}")
-    if for_results:
-        for each in forms:
-            if isinstance(each, RecordForm) and each.unfit_defaults:
-                each.is_native = False
-        _spread_conversions(forms)
+        if for_results and isinstance(each, RecordForm) and each.unfit_defaults:
+            each.is_native = False
+    _spread(forms)
     return root
 
 
-def _spread_conversions(forms: list[Form]) -> None:
-    """Let no form be native that contains one that is not. Classes may contain each other."""
-    has_changed = True
-    while has_changed:
-        has_changed = False
-        for form in forms:
-            if form.is_native and not all(part.is_native for part in form.parts):
-                form.is_native = False
-                has_changed = True
+def _spread(forms: list[Form]) -> None:
+    """Let a form be native or lossless only if its parts are. Classes may contain each other."""
+    for quality in "is_native", "is_lossless":
+        holders = [e for e in forms if quality == "is_native" or type(e) is not ParametersForm]
+        while wrong := [
+            form
+            for form in holders
+            if getattr(form, quality) and not all(getattr(each, quality) for each in form.parts)
+        ]:
+            for form in wrong:
+                setattr(form, quality, False)
 
 
 def _problem_for_pydantic(form: PydanticForm) -> str:
@@ -192,19 +183,7 @@ class _Builder:
 
     def form(self, hint: Hint) -> Form:
         """Return the form of a hint, in which one adapter reads a whole list or dict of models."""
-        return self._joined_choices(self._joined(self._single(hint)))
-
-    def _joined_choices(self, form: Form) -> Form:
-        """Let Pydantic try a list or a dict of a union first, if it may give the same values."""
-        is_list = type(form) is ArrayForm and form.make is list
-        is_dict = isinstance(form, MapForm) and form.parts[0].hint is str
-        if form.constraints or not (is_list or is_dict):
-            return form
-        item = form.parts[-1]
-        if not isinstance(item, ChoiceForm) or not item.chooser or differs_beyond_bytes(item.hint):
-            return form
-        hint = GenericAlias(list, item.hint) if is_list else GenericAlias(dict, (str, item.hint))
-        return ChoiceListForm(form, item, PydanticForm(hint, self._label))
+        return self._joined(self._single(hint))
 
     def _joined(self, form: Form) -> Form:
         """Pass a list or a dict of Pydantic's parts to Pydantic, whose loop is far quicker."""
@@ -212,7 +191,7 @@ class _Builder:
             return form
         if isinstance(form, ArrayForm) and form.make is list:
             return PydanticForm(GenericAlias(list, form.parts[0].hint), self._label)
-        if isinstance(form, MapForm) and form.parts[0].hint is str:
+        if isinstance(form, MapForm) and form.make is dict and form.parts[0].hint is str:
             return PydanticForm(GenericAlias(dict, (str, form.parts[1].hint)), self._label)
         return form
 
@@ -258,7 +237,9 @@ class _Builder:
         if kind is Literal or isinstance(kind, enum.EnumType):
             if problem := problem_for_msgspec(hint):  # such as an enum of floats
                 return self._by_pydantic(hint, problem)
-            return Form(hint)
+            form = Form(hint)
+            form.is_lossless = kind is Literal or is_plain_enum(kind)
+            return form
         if inspect.isroutine(kind):  # Pydantic would call it with what it receives
             raise self._refusal(f"{shown(hint)} cannot be carried: it is a function")
         if isinstance(kind, type) and (kind in SCALARS or is_array(kind)):
@@ -282,8 +263,9 @@ class _Builder:
         form = copy.copy(inner)  # it shares `parts`, which a recursive class has yet to fill
         form.hint = hint
         form.constraints += constraints
-        # msgspec knows no alias of typing_extensions.
-        if is_alias(hint) and type(origin_of(hint)).__module__ != "typing":
+        # msgspec knows no alias of typing_extensions, and no default of a type parameter.
+        is_foreign = type(origin_of(hint)).__module__ != "typing"
+        if is_alias(hint) and (is_foreign or len(get_args(hint)) < len(hint.__type_params__)):
             self._make_converted(form)
         return form
 
@@ -327,7 +309,9 @@ class _Builder:
         self._converting.pop()
         if isinstance(sent_as, PydanticForm | ChoiceForm):
             raise self._refusal(f"{shown(hint)} cannot be sent as a type that needs Pydantic")
-        return ConvertedForm(hint, conversion, sent_as)
+        form = ConvertedForm(hint, conversion, sent_as)
+        form.is_lossless = origin_of(hint) not in REGISTERED  # a path or a `Literal`
+        return form
 
     def _array(self, hint: Hint, kind: type, item: Hint) -> Form:
         form = ArrayForm(hint, ARRAYS[kind], [self.form(item)])
@@ -339,7 +323,7 @@ class _Builder:
         return form
 
     def _map(self, hint: Hint, key: Hint, value: Hint) -> Form:
-        form = MapForm(hint, [self.form(key), self.form(value)])
+        form = MapForm(hint, MAPS[origin_of(hint)], [self.form(key), self.form(value)])
         sent = form.parts[0]
         while isinstance(sent, ConvertedForm):
             sent = sent.parts[0]
@@ -348,6 +332,7 @@ class _Builder:
             raise self._refusal(problem)
         if isinstance(sent, UnionForm | PydanticForm) or sent.classes <= {bool, NoneType}:
             return self._by_pydantic(hint, problem)
+        form.is_lossless = len(sent.classes) == 1 or isinstance(sent, AnyForm)  # 1 beside "1"
         return form
 
     def _record(self, record: Record, tag: Tag | None = None) -> RecordForm:
@@ -355,13 +340,14 @@ class _Builder:
             raise self._refusal(f"{record.unreadable}; {IMPORT_IT}")
         if (record, tag) in self._records:
             return self._records[record, tag]
-        form = self._records[record, tag] = RecordForm(record, tag, self._for_results)
+        is_open = record.extra is not msgspec.NODEFAULT
+        kind = ParametersForm if issubclass(record.kind, Parameters) else RecordForm
+        kind = OpenDictForm if is_open else kind
+        form = self._records[record, tag] = kind(record, tag, self._for_results)
         # msgspec 0.23 does not find a field whose name is not ASCII in any class but a Struct,
         # unless the process has encoded that name before (its pull request 1126).
-        misses_names = not record.is_struct and not all(map(str.isascii, record.fields))
-        if misses_names or (self._for_results and record.has_post_init):
-            form.is_native = False
-        if record.has_newer_hints:
+        form.is_native &= record.is_struct or all(map(str.isascii, record.fields))
+        if record.has_newer_hints or is_open:
             self._make_converted(form)
         label = self._label
         for field in form.fields:
@@ -369,6 +355,8 @@ class _Builder:
             if is_field_info(field.default) or describes_field(field.hint):
                 raise self._refusal("Pydantic's Field cannot give it a default or an alias")
             form.parts.append(self.form(field.hint))
+        if is_open:
+            form.parts.append(self.form(record.extra))
         self._label = label
         return form
 
@@ -424,7 +412,7 @@ class _Builder:
         records: list[Record] = []
         others: list[Form] = []
         for member in members:
-            if not isinstance(member, RecordForm) or member.record.is_array:
+            if type(member) is not RecordForm or member.record.is_array:
                 others.append(member)
             elif member.record not in records:
                 records.append(member.record)

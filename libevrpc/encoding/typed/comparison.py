@@ -1,280 +1,344 @@
 """Compares a value with what its receiver would make of it.
 
-A receiver validates what it reads, and so runs a program's own code on a value that has passed
-through that code already. This comparison finds out whether that changes the value.
-
-Python's `==` cannot answer that. It names no field, a class may define it by an id alone, and it
-fails for arrays. It also reports differences that are none:
-
-- A value that lacks its annotated type may arrive as that type, and a value under `Any` as one of
-  JSON's types.
-- Floats differ by rounding (rounding.py).
-- A field that was assigned has not been validated, and may get the usual clean-ups only now.
-
-The list of those clean-ups is closed, because each of them is a guess at what a validator means.
+Python's `==` cannot do that. It names no field, ignores classes, may be defined by an id alone, and
+fails for arrays. Every difference counts, except those that docs/reference/types.md lists under
+"What may differ". Each of these has one branch here.
 """
 
 import enum
 from collections import deque
-from collections.abc import Container, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass, replace
-from functools import cached_property
+from collections.abc import Container, Mapping, Sequence, Set
+from datetime import date, datetime
 
-from libevrpc.encoding.hints import Hint
+from msgspec import UNSET
+
 from libevrpc.encoding.typed import rounding
 from libevrpc.encoding.typed.contents import held
-from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, TIMES, Value, is_secret
-from libevrpc.encoding.typed.places import ANYWHERE, Place, places_in
+from libevrpc.encoding.typed.other_types import (
+    BYTES,
+    JSON_SCALARS,
+    MASKS,
+    SCALARS,
+    TIMES,
+    Plain,
+    Value,
+    in_whole_minutes,
+    is_model,
+    is_secret,
+)
+from libevrpc.encoding.typed.own_types import conversion_for
+from libevrpc.encoding.typed.places import Place, extras_of, is_validator, place_of, places_in
 from libevrpc.encoding.typed.problems import UnfitError
-from libevrpc.encoding.typed.records import Record, record_of
+from libevrpc.encoding.typed.records import Field, Record, is_serializer, record_of
+from libevrpc.encoding.typed.untyped import write_untyped
+from libevrpc.encoding.typed.writing import Writing, unwrapped
 from libevrpc.errors import with_article
 
 _SEQUENCES = (list, tuple, deque)
-_ABSENT = object()
-_LETTER_CASES = (str, str.lower, str.upper, str.title, str.capitalize, str.casefold)
-_EQUALITY_ERRORS = (ValueError, TypeError, ArithmeticError, RuntimeError)
-"""What `==` raises if it has no single answer, as for a signalling NaN or a table."""
-_SENT_ALIKE = "both are sent alike; use a union of classes that each have a Literal tag"
-_CHANGED = (
-    "the value would arrive changed, because it is validated again; let validators and"
-    " __post_init__ leave their own results as they are, or pass a dict in place of the object"
+_SENT_ALIKE = (
+    "both are sent alike; give each class a Literal tag, or set a field that only this one has"
 )
+_CHANGED = "the value would arrive changed; let validators, __post_init__ and serializers"
+_CHANGED += " leave their own results as they are, or "
+_NOT_IN_INIT = "a field with init=False would not arrive; let the constructor take it"
+_OTHER_STATE = "the field would not stay set or unset; give it a key of its own"
+NOWHERE = place_of()
+"""A place that excuses no difference."""
 
 
-@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class OtherClassError(UnfitError):
+    """A value would arrive as another member of its union."""
+
+
+class _Seen(enum.Enum):
+    """What has validated the part that is being compared."""
+
+    NOTHING = enum.auto()  # so the validators of its own annotation may still change it
+    NO_CLASS = enum.auto()  # it lies in a dict that stands for an object, so any validator may
+    ALL = enum.auto()
+
+
 class Comparison:
-    """Finds the first difference between two values.
+    """Finds the first difference between two values. Immutable, any thread.
 
-    Attributes:
-        validated: the whole value has been validated. Otherwise only the fields of its objects
-            have, and the receiver's validators may change the rest, but not its class in a union.
-        in_models: compare the fields of Pydantic's classes too.
+    Args:
         allows_rounding: floats may differ in their last digits.
-        allows_clean_ups: texts may be stripped or change their case, and lists lose duplicates.
-        left_out: the fields that were not sent on purpose, each as its object's id and its name.
-        dumped: the ids of the values for which `==` is known to compare all fields.
+        skipped: the fields of each class that were not read back, since they are lossless.
+            With it, the same fields of an argument must count as set.
     """
 
-    validated: bool = True
-    in_models: bool = True
-    allows_rounding: bool = True
-    allows_clean_ups: bool = False
-    left_out: Container[tuple[int, str]] = ()
-    dumped: Container[int] = ()
+    def __init__(
+        self,
+        how: Writing,
+        allows_rounding: bool = True,
+        skipped: Mapping[type, Container[str]] | None = None,
+    ) -> None:
+        self._how = how
+        self._allows_rounding = allows_rounding
+        self._skipped = skipped or {}
+        self._sees_unset = skipped is not None and not how.is_result
 
-    def difference(self, sent: Value, read: Value, place: Place) -> UnfitError | None:
-        """Return the error that names the first difference; None if there is none."""
-        if type(sent) in SCALARS:
-            return self._of_scalars(sent, read, place)
-        if id(sent) in self.dumped and _is_true(sent, read):
-            return None
-        # A NamedTuple is compared as a sequence, unless it has become an object of another class.
-        is_exchanged = type(read) is not type(sent) and type(read) in place.records
-        if record_of(type(sent)) and (is_exchanged or not isinstance(sent, tuple)):
-            return self._of_objects(sent, read, place)
-        if is_secret(sent) and is_secret(read):
-            return self.difference(sent.get_secret_value(), read.get_secret_value(), ANYWHERE)
-        if isinstance(sent, _SEQUENCES) and isinstance(read, (*_SEQUENCES, Iterator)):
-            return self._of_sequences(sent, list(read), place)
-        if isinstance(sent, Mapping) and isinstance(read, Mapping):
-            return self._of_maps(sent, read, place)
-        if isinstance(sent, Mapping) and (record := place.record_for(type(read))):
-            return self._of_dict_and_object(sent, read, record, place)
-        if isinstance(sent, Set) and isinstance(read, Set):
-            return self._of_sets(sent, read, place)
-        return self._of_scalars(sent, read, place)
+    def compare(self, sent: Value, got: Value, place: Place, is_validated: bool = False) -> None:
+        """Raise UnfitError for a difference. Unless `is_validated`, validators may act once."""
+        self._compare(sent, got, place, _Seen.ALL if is_validated else _Seen.NOTHING)
 
-    def fields(self, sent: Value, read: Value, record: Record) -> dict[str, UnfitError]:
-        """Return the difference in each field of two objects that has one, by the field's name.
-
-        The extra fields of a model count as one, whose name is empty.
-        """
-        found = {}
-        for field, place in places_in(record):
-            one = held(sent, field.name, _ABSENT)
-            other = held(read, field.name, _ABSENT)
-            if one is other or one is _ABSENT or not field.is_compared:
-                continue
-            if type(one) in JSON_SCALARS and type(one) is type(other) and one == other:
-                continue
-            if (id(sent), field.name) in self.left_out:
-                continue
-            if error := self.difference(one, other, place):
-                if not record.is_root_model:
-                    error.within(field.name)
-                found[field.name] = error
-        if record.config.get("extra") == "allow" and getattr(sent, "model_extra", None):
-            extra = {key: read.model_extra.get(key) for key in sent.model_extra}
-            if error := self._of_maps(sent.model_extra, extra, ANYWHERE):
-                found[""] = error
-        return found
-
-    def _of_scalars(self, sent: Value, read: Value, place: Place) -> UnfitError | None:
-        """Compare two values without parts, or two whose kinds differ."""
-        if self._are_equal(sent, read):
-            return None
-        if type(sent) is type(read):
-            if self.allows_clean_ups and type(sent) is str and _is_cleaned(sent, read):
-                return None
-            return self._changed()
-        if place.is_open or not place.declares(sent):  # it has only now got its annotated type
-            return None
-        if read is None:
-            return self._changed()
-        if not place.declares(read):
-            if self.validated:
-                return _other_class(sent, read, "its class does not validate it as that type")
-            return None
-        if sent is None or isinstance(sent, type(read)):
-            return self._changed()
-        return _other_class(sent, read)
-
-    def _are_equal(self, one: Value, other: Value) -> bool:
-        """Return True for equal values, and for those that cannot be compared."""
-        kind = type(one)
-        if rounding.is_array_like(one):
-            return rounding.are_arrays_equal(one, other, self.allows_rounding)
+    def are_equal(self, sent: Value, got: Value, place: Place, is_validated: bool = True) -> bool:
+        """Return True if `compare` finds no difference."""
         try:
-            if one == other or (one != one and other != other):  # NaN equals nothing
-                return True
-        except _EQUALITY_ERRORS:
-            return True
-        if kind is not type(other):
+            self.compare(sent, got, place, is_validated)
+        except UnfitError:
             return False
-        if isinstance(one, float | complex):
-            return self.allows_rounding and rounding.are_numbers_close(one, other)
-        if kind in TIMES:  # in a repeated hour, a time equals none of another zone (PEP 495)
-            return bool(one.isoformat() == other.isoformat())
-        return not _is_comparable(kind)
+        return True
 
-    def _of_objects(self, sent: Value, read: Value, place: Place) -> UnfitError | None:
-        record = place.record_for(type(sent))
-        if record is None or place.is_open:  # it stands for another class, or for a dict
-            return None
-        if type(read) is not record.kind:
-            if type(read) is type(sent):  # a validator has chosen the subclass
-                record = record_of(type(read)) or record
-            elif len(place.members) > 1:
-                return _other_class(sent, read)
+    def _compare(self, sent: Value, got: Value, place: Place, seen: _Seen) -> None:
+        kind = type(sent)
+        if sent is got or (kind in JSON_SCALARS and kind is type(got) and sent == got):
+            return
+        if place.is_any and kind in (dict, list) and _is_equal(sent, got):
+            return
+        if seen is _Seen.NOTHING and any(
+            is_validator(e) and not is_serializer(e) for e in place.marks
+        ):
+            seen = _Seen.NO_CLASS
+        try:
+            if is_secret(sent) and is_secret(got):
+                self._of_secrets(sent, got, seen)
+            elif kind is type(got) or self._is_base(sent, got, place):
+                self._of_alike(sent, got, place, seen)
             else:
-                return self._changed()
-        if record.is_pydantic and not self.in_models:
+                self._of_unlike(sent, got, place, seen)
+        except UnfitError as error:
+            is_untyped = place.is_any and not place.declares(sent)
+            if is_untyped and _is_form(write_untyped(sent, self._how), got):
+                return
+            is_declared = self._may_round(error) and any(map(is_serializer, place.marks))
+            if not (is_declared and _is_stable(place.hints[0], sent, got)):
+                raise
+
+    def _may_round(self, error: UnfitError) -> bool:
+        """Return True if a serializer of the program may have made a difference on purpose."""
+        return self._how.is_result and type(error) is not OtherClassError
+
+    def _is_base(self, sent: Value, got: Value, place: Place) -> bool:
+        """Return True if an object of a subclass arrives as the annotated class."""
+        if record_of(type(got)):
+            record = place.record_for(type(sent))
+            return record is not None and record.kind is type(got)
+        if type(sent) in place.classes or (isinstance(sent, datetime) and type(got) is date):
+            return False
+        return isinstance(sent, type(got)) and not (isinstance(sent, enum.Enum) or place.is_open)
+
+    def _of_unlike(self, sent: Value, got: Value, place: Place, seen: _Seen) -> None:
+        """Compare two values of different classes."""
+        is_declared = place.declares(sent)
+        has_enum = isinstance(sent, enum.Enum) != isinstance(got, enum.Enum)
+        if has_enum and sent == got and not (self._how.is_result and place.has_alternatives):
             return None
-        # The validators in the annotations of a plain dataclass run only when it is received.
-        comparison = self
-        if record.is_pydantic or record.has_post_init:
-            comparison = self._within_validated_object
-        differences = comparison.fields(sent, read, record)
-        return next(iter(differences.values()), None)
+        record = record_of(type(got))
+        if isinstance(sent, Mapping) and record and seen is not _Seen.ALL:
+            # Where the union has dicts too, only one that has yet to be validated is not meant so.
+            is_input = seen is _Seen.NO_CLASS or self._how.is_result
+            if not is_declared or (is_input and sent.keys() <= record.read_keys):
+                return self._of_dict_and_object(sent, got, record)
+        elif _is_converted(sent, got, place, seen is _Seen.ALL):
+            if isinstance(sent, _SEQUENCES) and isinstance(got, _SEQUENCES):
+                return self._of_sequences(sent, got, place, seen)
+            if isinstance(sent, Mapping) and isinstance(got, Mapping):
+                return self._of_maps(sent, got, place, seen)
+            if not (isinstance(sent, BYTES) and isinstance(got, BYTES)) or sent == got:
+                return None
+        is_member = is_declared and place.has_alternatives
+        if got is None or (seen is _Seen.NO_CLASS and not (is_member or place.declares(got))):
+            return self._changed(seen)
+        one, other = (with_article(type(each).__name__) for each in (sent, got))
+        reason = _SENT_ALIKE if place.has_alternatives else "its annotation reads it so"
+        raise OtherClassError(f"{one} would arrive as {other}, because {reason}")
 
-    @cached_property
-    def _within_validated_object(self) -> Comparison:
-        """The comparison for the fields of an object whose constructor has validated them."""
-        if self.validated:
-            return self
-        return replace(self, validated=True, allows_clean_ups=True)
-
-    def _of_dict_and_object(
-        self, sent: Mapping[Value, Value], read: Value, record: Record, place: Place
-    ) -> UnfitError | None:
-        """Compare a dict with the object that it has become; it may hold objects itself."""
-        if place.keys.members and not sent.keys() <= record.read_keys:
-            return _other_class(sent, read)  # it was meant as the union's dict
-        for field, inner in places_in(record):
-            key, *deeper = field.read_path
-            if deeper or key not in sent:
-                continue
-            if error := self.difference(sent[key], held(read, field.name, None), inner):
-                return error.within(key)
+    def _of_alike(self, sent: Value, got: Value, place: Place, seen: _Seen) -> None:
+        """Compare two values of one class."""
+        if conversion := conversion_for(got) if type(got) not in SCALARS else None:
+            if _is_equal(sent, got) is None or type(got).__eq__ is object.__eq__:
+                forms = conversion.encoded(sent), conversion.encoded(got)
+                return self._compare(*forms, NOWHERE, _Seen.ALL)
+        elif record := record_of(type(got)):
+            return self._of_objects(sent, got, place.records.get(type(got), record), seen)
+        elif isinstance(got, _SEQUENCES):
+            return self._of_sequences(sent, got, place, seen)
+        elif isinstance(got, Mapping):
+            return self._of_maps(sent, got, place, seen)
+        elif isinstance(got, Set):
+            return self._of_sets(sent, got, place, seen)
+        if not self._are_scalars_equal(sent, got):
+            # Bytes in a dict have no form of their own, so their model may read another.
+            self._changed(_Seen.ALL if isinstance(got, BYTES) and not place.marks else seen)
         return None
 
+    def _of_secrets(self, sent: Value, got: Value, seen: _Seen) -> None:
+        is_masked = self._how.is_result and (
+            hasattr(got, "_is_masked") or got.get_secret_value() in MASKS
+        )
+        if not is_masked:
+            self._compare(sent.get_secret_value(), got.get_secret_value(), NOWHERE, seen)
+
+    def _are_scalars_equal(self, one: Value, other: Value) -> bool:
+        kind = type(other)
+        if rounding.is_array_like(one):
+            return rounding.are_arrays_equal(one, other, self._allows_rounding)
+        if kind in TIMES:  # `==` ignores the offset, and fails in a repeated hour (PEP 495)
+            return bool(kind.isoformat(in_whole_minutes(one)) == other.isoformat())
+        if _is_equal(one, other) is not False or (one != one and other != other):
+            return True
+        if kind in (float, complex):
+            return self._allows_rounding and rounding.are_numbers_close(one, other)
+        return kind.__eq__ is object.__eq__ and not isinstance(one, enum.Enum)  # it cannot tell
+
+    def _of_objects(self, sent: Value, got: Value, record: Record, seen: _Seen) -> None:
+        # The constructor of a plain class has not run the validators in its annotations.
+        seen = _Seen.ALL if record.is_pydantic or seen is _Seen.ALL else _Seen.NOTHING
+        skipped = self._skipped.get(record.kind, ())
+        for field, place in places_in(record):
+            if field.name in skipped:
+                continue
+            one, other = held(sent, field.name, UNSET), held(got, field.name, UNSET)
+            if one is UNSET or self._is_left_out(field, one):
+                continue
+            if isinstance(one, enum.Enum) and record.config.get("use_enum_values"):  # a default
+                one = one if isinstance(other, enum.Enum) else one.value
+            try:
+                self._compare(one, other, place, seen)
+            except UnfitError as exc:
+                error = exc if field.is_in_init or self._how.is_result else UnfitError(_NOT_IN_INIT)
+                has_own = field.serializers or record.has_model_serializer
+                is_declared = self._may_round(error) and (
+                    has_own or "json_encoders" in record.config
+                )
+                if not (is_declared and _is_stable(record.kind, sent, got, record, field)):
+                    raise error if record.is_root_model else error.within(field.name) from None
+        if self._sees_unset and is_model(record.kind) and not record.is_root_model:
+            for name in (sent.model_fields_set ^ got.model_fields_set) & record.fields.keys():
+                is_sent = (
+                    held(sent, name, None) is not None and repr(held(sent, name, None)) != "MISSING"
+                )
+                if name not in skipped and is_sent and not record.fields[name].is_excluded:
+                    raise UnfitError(_OTHER_STATE).within(name)
+        if record.is_pydantic and record.config.get("extra") == "allow" and "" not in skipped:
+            extras = [getattr(each, "__pydantic_extra__", None) or {} for each in (sent, got)]
+            self._of_maps(extras[0], extras[1], extras_of(record), seen)
+
+    def _is_left_out(self, field: Field, value: Value) -> bool:
+        """Return True for a field whose value is declared not to arrive."""
+        if self._how.is_result:
+            return field.is_excluded or bool(field.exclude_if and field.exclude_if(value))
+        return field.stays_local or not (field.is_in_init or field.is_compared)
+
+    def _of_dict_and_object(self, sent: Mapping[Value, Value], got: Value, record: Record) -> None:
+        """Compare a dict with the object that it has become; it may hold objects itself."""
+        for field, place in places_in(record):
+            key, *deeper = field.read_path
+            if not deeper and key in sent and field.is_in_init and not field.is_excluded:
+                self._at(key, sent[key], held(got, field.name, None), place, _Seen.NO_CLASS)
+
     def _of_sequences(
-        self, sent: Sequence[Value], read: list[Value], place: Place
-    ) -> UnfitError | None:
-        if self.allows_clean_ups and _is_deduplicated(sent, read):
-            return None
-        if len(sent) != len(read):
-            return self._changed()
-        if JSON_SCALARS.issuperset(map(type, sent)) and _is_true(sent, read):
-            return None
-        if self.allows_rounding and rounding.are_vectors_close(sent, read):
-            return None
-        for index, (one, other) in enumerate(zip(sent, read, strict=True)):
-            if error := self.difference(one, other, place.item(index)):
-                return error.within(index)
+        self, sent: Sequence[Value], got: Sequence[Value], place: Place, seen: _Seen
+    ) -> None:
+        if len(sent) != len(got) or getattr(sent, "maxlen", None) != getattr(got, "maxlen", None):
+            return self._changed(seen)
+        kinds = list(map(type, got))
+        if JSON_SCALARS.issuperset(kinds) and kinds == list(map(type, sent)):
+            is_close = self._allows_rounding and rounding.are_vectors_close
+            if sent == got or (is_close and is_close(sent, got)):
+                return None
+        for index, (one, other) in enumerate(zip(sent, got, strict=True)):
+            self._at(index, one, other, place.item(index), seen)
         return None
 
     def _of_maps(
-        self, sent: Mapping[Value, Value], read: Mapping[Value, Value], place: Place
-    ) -> UnfitError | None:
-        has_fixed_keys = any(each.is_dict for each in place.records.values())
-        if len(sent) != len(read) and not has_fixed_keys:
-            return self._changed()
-        read_keys = list(read)
-        if self.allows_rounding and not has_fixed_keys and _is_true(list(sent), read_keys):  # noqa: SIM102
-            if rounding.are_vectors_close(sent.values(), read.values()):
-                return None
-        for index, (key, one) in enumerate(sent.items()):
-            inner = place.entry(key)
-            error = None
-            if key in read:
-                error = self.difference(one, read[key], inner)
-            elif not has_fixed_keys:  # the key was converted, but has kept its position
-                read_key = read_keys[index]
-                error = self.difference(key, read_key, place.keys)
-                error = error or self.difference(one, read[read_key], inner)
-            elif inner.members:  # a TypedDict may drop only the keys that it does not declare
-                error = self._changed()
-            if error:
-                return error.within(key)
+        self, sent: Mapping[Value, Value], got: Mapping[Value, Value], place: Place, seen: _Seen
+    ) -> None:
+        if not place.keys.members and place.records:  # a TypedDict drops the keys that it lacks
+            sent = {key: each for key, each in sent.items() if place.entry(key).members}
+        if len(sent) != len(got):
+            return self._changed(seen)
+        if {str}.issuperset(map(type, [*sent, *got])) and sent.keys() == got.keys():
+            values = [got[key] for key in sent]
+        else:  # a key that was converted has kept its position
+            values = list(got.values())
+            for one, other in zip(sent, got, strict=True):
+                self._at(one, one, other, place.keys, seen)
+        if not (self._allows_rounding and rounding.are_vectors_close(sent.values(), values)):
+            for (key, one), other in zip(sent.items(), values, strict=True):
+                self._at(key, one, other, place.entry(key), seen)
         return None
 
-    def _of_sets(self, sent: Set[Value], read: Set[Value], place: Place) -> UnfitError | None:
-        """Look for each item that keeps its type. A set has no order by which to pair the rest."""
+    def _of_sets(self, sent: Set[Value], got: Set[Value], place: Place, seen: _Seen) -> None:
+        """Pair the items that are equal. A set has no order by which to pair the others."""
+        if len(sent) != len(got):
+            self._changed(seen)
+        equals, others = {each: each for each in got}, list(got - sent)
         for item in sent:
-            kind = type(item)
-            if kind in place.items.classes and _is_comparable(kind) and item not in read:
-                return self._changed()
-        return None
+            if item in equals:
+                self._compare(item, equals[item], place.items, seen)
+            elif not any(self.are_equal(item, each, place.items) for each in others):
+                self._changed(seen)
 
-    def _changed(self) -> UnfitError | None:
-        """Return the error for another value, unless only the receiver validates it."""
-        if self.validated:
-            return UnfitError(_CHANGED)
-        return None
+    def _at(self, key: object, sent: Value, got: Value, place: Place, seen: _Seen) -> None:
+        try:
+            self._compare(sent, got, place, seen)
+        except UnfitError as error:
+            raise error.within(key) from None
+
+    def _changed(self, seen: _Seen) -> None:
+        """Refuse another value, unless only the receiver validates it."""
+        if seen is not _Seen.NO_CLASS:
+            remedy = "exclude the field" if self._how.is_result else "pass a dict for the object"
+            raise UnfitError(_CHANGED + remedy)
 
 
-def _is_true(one: Value, other: Value) -> bool:
-    """Return True if `==` says that two values are equal; False if it denies that or fails."""
+def _is_converted(sent: Value, got: Value, place: Place, is_validated: bool) -> bool:
+    """Return True if a value lacks the annotated type, and has got it."""
+    if place.is_open or got is None or sent is None:
+        return False
+    if place.declares(sent):  # A `Sequence` arrives as a list, and a `Mapping` as a dict.
+        is_alike = any(isinstance(sent, e) and isinstance(got, e) for e in (Sequence, Mapping, Set))
+        return is_alike and type(sent) not in place.classes and not isinstance(sent, str)
+    # Some annotations, such as `AwareDatetime`, are no class of their values.
+    others = place.classes - place.records.keys()
+    is_certain = not any(hasattr(each, "__get_pydantic_core_schema__") for each in others)
+    is_plain = isinstance(sent, (*JSON_SCALARS, *_SEQUENCES, Mapping))
+    if place.has_alternatives:
+        return is_certain and not (is_validated and type(sent) is str)
+    return is_plain or (is_certain and not any(map(is_validator, place.marks)))
+
+
+def _is_form(written: Value, got: Plain) -> bool:
+    """Return True if a value is what `write_untyped` has made of another one."""
+    written = unwrapped(written)
+    if type(written) is dict and type(got) is dict:
+        keys = [str(key) if type(key) is int else key for key in (*written, *got)]
+        written = [*keys[: len(written)], *written.values()]
+        got = [*keys[-len(got) :], *got.values()] if got else []
+    if type(written) in (list, tuple):
+        return type(got) is list and len(got) == len(written) and all(map(_is_form, written, got))
+    if type(written) in JSON_SCALARS:
+        return type(got) is type(written) and (written == got or written != written)
+    return type(written) is not dict and isinstance(got, (str, dict, *BYTES))  # such as a date
+
+
+def _is_stable(
+    hint: Value, sent: Value, got: Value, record: Record | None = None, field: Field | None = None
+) -> bool:
+    """Return True if two values, or one field of them, are serialised alike."""
+    from libevrpc.encoding.typed.models.adapter import adapter_of
+
+    is_whole = field is None or record is None or record.is_root_model
+    dump = adapter_of(hint).schema.dumper()
+    include = None if is_whole else {field.name}  # type: ignore[union-attr]
+    return bool(dump(sent, include=include) == dump(got, include=include))
+
+
+def _is_equal(one: Value, other: Value) -> bool | None:
+    """Return what `==` says; None if it has no single answer, as for a table."""
     try:
         return bool(one == other)
-    except _EQUALITY_ERRORS:
-        return False
-
-
-def _is_cleaned(sent: str, read: str) -> bool:
-    """Return True if a text has only lost surrounding spaces, or changed its letter case."""
-    return any(read in (case(sent), case(sent.strip())) for case in _LETTER_CASES)
-
-
-def _is_deduplicated(sent: Sequence[Value], read: list[Value]) -> bool:
-    """Return True for the outcome of `list(set(items))`, whose order may change each time."""
-    try:
-        if list(set(sent)) != read:
-            return False
-        # If a set always has the same order, then `sent` is no earlier outcome, but was reordered.
-        orders = {tuple(set(each)) for each in (sent, sent[::-1], read)}
-    except TypeError, ValueError:  # an item has no hash
-        return False
-    return len(read) < len(sent) or len(orders) > 1
-
-
-def _other_class(sent: object, read: object, reason: str = _SENT_ALIKE) -> UnfitError:
-    one = with_article(type(sent).__name__)
-    other = with_article(type(read).__name__)
-    return UnfitError(f"{one} would arrive as {other}, because {reason}")
-
-
-def _is_comparable(kind: Hint) -> bool:
-    """Return False for a class whose `==` compares only identities, so that no copy is equal."""
-    return kind.__eq__ is not object.__eq__ or issubclass(kind, enum.Enum)
+    except ValueError, TypeError, ArithmeticError, RuntimeError:
+        return None

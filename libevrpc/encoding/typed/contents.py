@@ -2,7 +2,6 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from enum import Enum
 from typing import Final
 
 from libevrpc.encoding.typed.other_types import SCALARS, Plain, Value
@@ -10,9 +9,6 @@ from libevrpc.encoding.typed.records import KeyPath, record_of
 
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 """The built-in classes that are sent as arrays."""
-_DATA_CONTAINERS = frozenset({dict, list, tuple, set, frozenset})
-_BUILT_IN_DATA = SCALARS | _DATA_CONTAINERS
-_DATA_BASES = (Enum, int, float, str)
 
 
 def held(value: Value, name: str, otherwise: object) -> Value:
@@ -50,52 +46,9 @@ def holds(value: Value, test: Callable[[Value], bool]) -> bool:
     return any(map(test, objects_in(value)))
 
 
-def kinds_in_data(value: Value) -> set[type] | None:
-    """Return the classes of a value and of its parts if it is *data*; else None.
-
-    Data consists of scalars, enums and built-in containers, whose keys are texts. All values of one
-    level are looked at together, which leaves most of the work to loops in C.
-    """
-    found: set[type] = set()
-    level = [value]
-    seen: set[int] = set()  # a container may hold itself
-    while level:
-        kinds = set(map(type, level))
-        for kind in kinds - _BUILT_IN_DATA:
-            if not issubclass(kind, _DATA_BASES) or record_of(kind):
-                return None
-        found |= kinds
-        if kinds.isdisjoint(_DATA_CONTAINERS):
-            break
-        parts: list[Value] = []
-        keys: list[Value] = []
-        for each in level:
-            if type(each) in _DATA_CONTAINERS and id(each) not in seen:
-                seen.add(id(each))
-                if type(each) is dict:
-                    keys += each
-                    parts += each.values()
-                else:
-                    parts += each
-        if not {str}.issuperset(map(type, keys)):
-            return None
-        level = parts
-    return found
-
-
 def is_iterator(value: object) -> bool:
     """Return True for an object that can be read only once, such as a generator."""
     return isinstance(value, Iterator)
-
-
-def found_at(data: Plain, path: KeyPath, otherwise: object) -> Plain:
-    """Return the value of a map at a key, or at the end of an `AliasPath`."""
-    try:
-        for key in path:
-            data = data[key]
-    except LookupError, TypeError:
-        return otherwise
-    return data
 
 
 def put(data: Plain, path: KeyPath, value: Plain) -> None:
@@ -108,6 +61,6 @@ def put(data: Plain, path: KeyPath, value: Plain) -> None:
         data[key] = value
         return
     kind = list if isinstance(rest[0], int) else dict
-    if not isinstance(found_at(data, (key,), None), kind):
+    if not isinstance(data[key] if isinstance(data, list) else data.get(key), kind):
         data[key] = kind()
     put(data[key], tuple(rest), value)

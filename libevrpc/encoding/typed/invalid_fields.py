@@ -5,12 +5,12 @@ msgspec stops at the first one. So the message is split into its parts, and each
 
 import json
 from collections.abc import Iterator
-from functools import lru_cache
 from typing import Any
 
 import msgspec
 
-from libevrpc.encoding.typed.forms import ArrayForm, Form, MapForm, TupleForm, UnionForm
+from libevrpc.encoding.typed.containers import ArrayForm, MapForm, TupleForm, UnionForm
+from libevrpc.encoding.typed.forms import Form
 from libevrpc.encoding.typed.problems import (
     MISSING,
     PROBLEM_CHARACTERS_MAX,
@@ -19,9 +19,7 @@ from libevrpc.encoding.typed.problems import (
     path_of,
     unfit_for,
 )
-from libevrpc.encoding.typed.readers import Reader
 from libevrpc.encoding.typed.record_form import RecordForm
-from libevrpc.encoding.typed.records import KEPT_MAX
 from libevrpc.encoding.typed.writing import Reading
 
 FIELDS_KEY = "invalid-fields"
@@ -34,7 +32,20 @@ _PART_BYTES = 64
 """Each part and each problem counts as so many further bytes."""
 _DEPTH_MAX = 16
 
-_reader_of = lru_cache(KEPT_MAX)(Reader)
+
+def details_of(
+    found: list[UnfitError], name: str, prefix: str, is_cut: bool = False
+) -> dict[str, str]:
+    """Return the details that list some errors. In each path, `name` replaces the `prefix`."""
+    entries: list[str] = []
+    room = LIST_BYTES_MAX - 1
+    for path, problem in (each for error in found for each in error.all_problems()):
+        field = (name + path.removeprefix(prefix)).removeprefix(".")
+        text = json.dumps({"field": field, "problem": problem[:PROBLEM_CHARACTERS_MAX]})
+        room -= len(text) + 2
+        entries += [text] * (room >= 0)
+    is_cut = is_cut or room < 0 or any(each.is_cut for each in found)
+    return {FIELDS_KEY: f"[{', '.join(entries)}]"} | ({CUT_KEY: "true"} if is_cut else {})
 
 
 class Search:
@@ -44,31 +55,20 @@ class Search:
         first: the error with which its reading has ended.
     """
 
-    def __init__(self, first: UnfitError, is_json: bool) -> None:
+    def __init__(self, first: UnfitError, how: Reading) -> None:
         self._first = first
-        self._how = Reading(False, is_json)
-        self._decode = msgspec.json.decode if is_json else msgspec.msgpack.decode
+        self._how = how
+        self._decode = msgspec.json.decode if how.is_json else msgspec.msgpack.decode
         self._bytes_left = READ_BYTES_MAX
         self._is_cut = False
 
     def details(self, form: Form, message: Any, name: str, prefix: str) -> dict[str, str]:
-        """Return the details of the error. In each path, `name` replaces the `prefix`."""
+        """Return the details of the error; see `details_of`."""
         self._is_cut = len(message) > READ_BYTES_MAX
         found = [] if self._is_cut else list(self._in_parts(form, message, ()))
         if all(each.problem != self._first.problem for each in found):
             found.insert(0, self._first)  # It may concern a container or a key, and not a part.
-        entries: list[str] = []
-        room = LIST_BYTES_MAX - 1
-        for error in found:
-            self._is_cut |= error.is_cut
-            for path, problem in error.all_problems():
-                field = (name + path.removeprefix(prefix)).removeprefix(".")
-                entry = {"field": field, "problem": problem[:PROBLEM_CHARACTERS_MAX]}
-                room -= len(text := json.dumps(entry)) + 2
-                if room >= 0:
-                    entries.append(text)
-        details = {FIELDS_KEY: f"[{', '.join(entries)}]"}
-        return details | {CUT_KEY: "true"} if self._is_cut or room < 0 else details
+        return details_of(found, name, prefix, self._is_cut)
 
     def _in_parts(
         self, form: Form, message: Any, place: tuple[object, ...]
@@ -94,7 +94,7 @@ class Search:
         if self._first.part_path == path_of(place):  # The program's validators need not run again.
             return self._first
         try:
-            _reader_of(form).read(message, self._how)
+            form.decode(message, self._how)
         except REFUSALS as exc:
             return unfit_for(exc).within(*place)
         except Exception:  # noqa: BLE001 - a validator's own fault must not hide the refusal
@@ -108,7 +108,7 @@ class Search:
             form = members[0] if len(members) == 1 else form
         if isinstance(form, RecordForm) and not form.record.is_array:
             given = self._decode(message, type=dict[str, msgspec.Raw])
-            for field, part in zip(form.fields, form.parts, strict=True):
+            for field, part in zip(form.fields, form.parts, strict=False):
                 if field.key in given:
                     yield field.key, part, given.pop(field.key)
                 elif field.required:

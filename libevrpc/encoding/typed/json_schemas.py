@@ -11,7 +11,6 @@ import msgspec
 
 from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.builder import form_of
-from libevrpc.encoding.typed.choice_lists import ChoiceListForm
 from libevrpc.encoding.typed.choices import ChoiceForm
 from libevrpc.encoding.typed.client_generators import (
     COMPONENTS,
@@ -19,21 +18,13 @@ from libevrpc.encoding.typed.client_generators import (
     adapt_for_generators,
     schemas_within,
 )
+from libevrpc.encoding.typed.containers import ArrayForm, MapForm, UnionForm
 from libevrpc.encoding.typed.contents import COLLECTIONS, holds
 from libevrpc.encoding.typed.definitions import hidden_fields
-from libevrpc.encoding.typed.forms import (
-    ArrayForm,
-    ConvertedForm,
-    Form,
-    MapForm,
-    PydanticForm,
-    UnionForm,
-    WireTypes,
-    forms_in,
-)
+from libevrpc.encoding.typed.forms import ConvertedForm, Form, PydanticForm, WireTypes, forms_in
 from libevrpc.encoding.typed.other_types import SCALARS, TIMES, Value, is_array
 from libevrpc.encoding.typed.places import hints_in
-from libevrpc.encoding.typed.record_form import RecordForm
+from libevrpc.encoding.typed.record_form import OpenDictForm, RecordForm
 from libevrpc.encoding.typed.records import Field, Record, record_of
 
 _MODEL = "pydantic."
@@ -57,10 +48,9 @@ def schemas_of(
     naive value lacks the offset that they require. One with `msgspec.Meta(tz=False)` has neither.
     """
     hints = [*inputs, *outputs]
-    forms = list(map(form_of, hints))
     # Both runs see all hints, so that they give each class the same name.
-    read, read_components = _described(forms, "validation")
-    written, written_components = _described(forms, "serialization")
+    read, read_components = _described(list(map(form_of, hints)), "validation")
+    written, written_components = _described([form_of(e, True) for e in hints], "serialization")
     read = read[: len(inputs)]
     written = written[len(inputs) :]
     components = _referred_to(read, read_components)
@@ -85,17 +75,21 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
     every = forms_in(*forms)
     of_parts, of_models = _by_pydantic([e for e in every if isinstance(e, PydanticForm)], mode)
     # msgspec would refuse the union of a `ChoiceForm`, so it describes each member alone.
-    choices = [each for each in every if isinstance(each, ChoiceForm | ChoiceListForm)]
+    choices = [each for each in every if isinstance(each, ChoiceForm)]
     members: list[Form] = []
     for index, choice in enumerate(choices):
         of_parts[choice] = {_CHOICE: index}
         members += choice.parts
     secretive = [e for e in every if isinstance(e, RecordForm) and _with_hidden_defaults(e.record)]
     timed = [e for e in every if isinstance(e, RecordForm) and _has_times(e.record)]
-    members += secretive + timed  # Their references lead to their schemas.
+    opened = [each for each in every if isinstance(each, OpenDictForm)]
+    members += (
+        secretive + timed + opened + [each.parts[-1] for each in opened]
+    )  # Their references lead to their schemas.
     wires = WireTypes(
         lambda form: Annotated[Any, msgspec.Meta(extra_json_schema=of_parts[form])],
         has_defaults=True,
+        describes=True,
     )
     schemas, components = msgspec.json.schema_components(
         [_describable(wires.of(each)) for each in (*forms, *members)],
@@ -108,6 +102,9 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
     for form in secretive:
         name = of_members[form].get("$ref", "").removeprefix(COMPONENTS)
         _remove_hidden_defaults(components.get(name, {}), form.record)
+    for form in opened:
+        name = of_members[form].get("$ref", "").removeprefix(COMPONENTS)
+        components.get(name, {})["additionalProperties"] = of_members[form.parts[-1]]
     for part, schema in zip((*forms, *members), found, strict=True):
         _format_times(part, components.get(schema.get("$ref", "").removeprefix(COMPONENTS), schema))
     for each in list(schemas_within([*found, *components.values()])):
@@ -115,9 +112,7 @@ def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[st
             if not _is_json(each[key]):
                 del each[key]
         if _CHOICE in each:
-            choice = choices[each.pop(_CHOICE)]
-            parts = [of_members[part] for part in choice.parts]
-            each |= {"anyOf": parts} if isinstance(choice, ChoiceForm) else parts[0]
+            each["anyOf"] = [of_members[part] for part in choices[each.pop(_CHOICE)].parts]
     return msgspec.to_builtins(found[: len(forms)]), msgspec.to_builtins(components)
 
 
@@ -175,7 +170,7 @@ def _by_pydantic(
     """Return the schema of each form, and those of the classes in them by their names."""
     if not forms:  # Pydantic may not be installed
         return {}, {}
-    from libevrpc.encoding.typed.models.adapter import QuietSchemas
+    from libevrpc.encoding.typed.models.schemas import QuietSchemas
 
     class Lenient(QuietSchemas):
         hidden: tuple[Value, ...] = ()  # the hidden defaults of the class that is being described
@@ -201,11 +196,6 @@ def _by_pydantic(
 
         def handle_invalid_for_json_schema(self, schema: object, error_info: str) -> JsonSchema:
             return {}
-
-        def json_schema(
-            self, schema: object
-        ) -> JsonSchema:  # a `Json` field is text in results too
-            return {"type": "string", "contentMediaType": "application/json"}
 
     generator = Lenient(ref_template=COMPONENTS + _MODEL + "{model}")
     schemas, definitions = generator.generate_definitions(

@@ -1,6 +1,7 @@
 """Finds out whether msgspec or Pydantic can carry an annotation, and whether they differ."""
 
 import dataclasses
+import sys
 from collections import abc
 from datetime import timedelta
 from types import NoneType
@@ -21,7 +22,9 @@ ARRAYS: dict[Hint, type] = {
     tuple: tuple,
 }
 """The class as which each kind of collection arrives."""
-MAPS = (dict, abc.Mapping, abc.MutableMapping)
+MAPS: dict[Hint, type] = dict.fromkeys((dict, abc.Mapping, abc.MutableMapping), dict)
+if sys.version_info >= (3, 15):
+    MAPS[frozendict] = frozendict  # noqa: F821 - PEP 814
 CONSTRAINTS = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 _LENGTH_RULES = ("MinLen", "MaxLen", "Len")
 """Classes of the package annotated_types, whose attributes have the names of `msgspec.Meta`."""
@@ -100,30 +103,19 @@ def describes_field(hint: Hint) -> bool:
 
 def differs_in_pydantic(union: Hint) -> bool:
     """Return True if Pydantic may send a part of a union otherwise than its form does."""
-    return _may_hold_bytes(union) or differs_beyond_bytes(union)
-
-
-def _may_hold_bytes(union: Hint) -> bool:
-    """Return True if a union has bytes or `Any`. Pydantic writes bytes as UTF-8 text."""
     for hint in hints_in(union, in_models=False):
+        # It writes bytes as UTF-8 text, and durations with years, which msgspec does not read.
+        if hint in (*BYTES, Any, object, timedelta):
+            return True
         inner = list(get_args(hint))
+        if inner and origin_of(hint) in MAPS and inner[0] is not str:
+            return True  # it writes each key as text, also in msgpack
         if (record := record_of(hint)) and not record.is_pydantic:
+            if _has_own_rules(record):
+                return True
             inner += (field.hint for field in record.fields.values())
         # A container without type arguments holds `Any`.
-        if hint in (*BYTES, Any, object) or any(each in (*ARRAYS, *MAPS) for each in inner):
-            return True
-    return False
-
-
-def differs_beyond_bytes(union: Hint) -> bool:
-    """Return True if Pydantic would send a part of a union otherwise, even if it has no bytes."""
-    for hint in hints_in(union, in_models=False):
-        if hint is timedelta:  # it writes years, which msgspec does not read
-            return True
-        if get_args(hint) and origin_of(hint) in MAPS and get_args(hint)[0] is not str:
-            return True  # it writes each key as text, also in msgpack
-        record = record_of(hint)
-        if record and not record.is_pydantic and _has_own_rules(record):
+        if any(each in (*ARRAYS, *MAPS) for each in inner):
             return True
     return False
 

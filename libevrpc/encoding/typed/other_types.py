@@ -6,7 +6,6 @@ numpy and Pydantic are never imported for a test: a program that has their value
 import sys
 from collections import UserString
 from collections.abc import (
-    Callable,
     Collection,
     Iterable,
     Iterator,
@@ -19,16 +18,13 @@ from collections.abc import (
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from functools import cache
 from importlib.util import find_spec
 from operator import methodcaller
-from types import GenericAlias, NoneType
+from types import NoneType
 from typing import Any, Final
 from uuid import UUID
 
-import msgpack
-from msgspec import to_builtins
-from msgspec.msgpack import Decoder, Ext
+from msgspec.msgpack import Ext
 
 from libevrpc.encoding.buffers import may_share
 from libevrpc.encoding.hints import Hint
@@ -48,15 +44,13 @@ TIMES: Final = frozenset({datetime, time})
 """The scalars that may have an offset from UTC."""
 SCALARS: Final = JSON_SCALARS | TIMES | {*BYTES, date, timedelta, Decimal, UUID}
 """The types without parts that msgspec reads and writes."""
+MASKS: Final = ("**********", b"**********")
+"""What a secret holds that was read from Pydantic's JSON."""
 ARRAY_DATA: Final = 1
 """The extension type of an array's data. msgspec would read a `bin` as read-only bytes, and the
 second copy for an array that can be written cost a third of a call with 8 MiB."""
 _offset_of = methodcaller("utcoffset")
 _MINUTE = timedelta(minutes=1)
-_EMPTY_BIN = b"\xc4\x00"
-"""How msgpack writes empty bytes."""
-_SHALLOW_LEVELS = 8
-"""Each further level doubles the time to make the decoder, which is 2 ms for these."""
 _SECRETS = ("SecretStr", "SecretBytes", "Secret")
 
 
@@ -93,14 +87,10 @@ def is_field_info(value: object) -> bool:
 
 def is_secret(value: object) -> bool:
     """Return True for one of Pydantic's secrets, which it writes as asterisks."""
-    return is_secret_class(type(value))
-
-
-def is_secret_class(kind: Hint) -> bool:
-    """Return True for the class of a secret."""
-    if not hasattr(kind, "get_secret_value"):
-        return False
-    return any(_is_subclass(kind, "pydantic.types", name) for name in _SECRETS)
+    kind = type(value)
+    return hasattr(kind, "get_secret_value") and any(
+        _is_subclass(kind, "pydantic.types", name) for name in _SECRETS
+    )
 
 
 def open_variables(kind: Hint) -> tuple[Hint, ...]:
@@ -229,23 +219,3 @@ def read_extension(code: int, data: memoryview) -> object:
     if is_own:
         return data
     return bytearray(data)
-
-
-@cache
-def shallow_json_reader() -> Callable[[bytes], Plain]:
-    """Return what does `load_json_types` in half the time, but also refuses a deep value."""
-    scalar: Hint = bool | int | float | str | None
-    hint = scalar
-    for _ in range(_SHALLOW_LEVELS):  # msgspec has no recursive union
-        hint = scalar | GenericAlias(list, hint) | GenericAlias(dict, (str, hint))
-    return Decoder(hint).decode
-
-
-def load_json_types(message: bytes, **options: Any) -> Plain:
-    """Read msgpack; raise ValueError if it has a value or a key that JSON lacks."""
-    data = msgpack.unpackb(message, max_bin_len=0, max_ext_len=0, **options)
-    # The limit lets empty bytes pass. Their two bytes also occur within numbers, so they are only a
-    # reason to look: `to_builtins` turns bytes into text, and keeps all other objects.
-    if _EMPTY_BIN in message and to_builtins([data]) != [data]:
-        raise ValueError("it has empty bytes")
-    return data

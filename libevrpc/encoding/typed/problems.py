@@ -49,6 +49,10 @@ class UnfitError(ValueError):
         return self.path.removesuffix(self.listed[0][0]) if self.listed else None
 
 
+class RefusedError(UnfitError):
+    """The validation of Pydantic refuses a value."""
+
+
 def path_of(keys: Iterable[object]) -> str:
     """Return the path that names of fields, keys and indexes make."""
     return "".join(map(_step, keys))
@@ -56,9 +60,7 @@ def path_of(keys: Iterable[object]) -> str:
 
 def _step(key: object) -> str:
     shown = str(key)[:_KEY_CHARACTERS_MAX]
-    if isinstance(key, str):
-        return f".{shown}"
-    return f"[{shown}]"
+    return f".{shown}".removesuffix(".") if isinstance(key, str) else f"[{shown}]"
 
 
 def unsendable(reason: object) -> UnfitError:

@@ -21,15 +21,15 @@ from libevrpc.encoding.typed.definitions import own_doc
 from libevrpc.encoding.typed.forms import Form, WireTypes, forms_in
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, Value, has_items, is_model
 from libevrpc.encoding.typed.places import place_of, places_in
-from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, at, unfit_for
+from libevrpc.encoding.typed.problems import MISSING, REFUSALS, UnfitError, at, unfit_for
 from libevrpc.encoding.typed.records import Field, Record, literals_of, record_of
 from libevrpc.encoding.typed.untyped import write_untyped
-from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, to_plain
+from libevrpc.encoding.typed.writing import Reading, Writing, to_plain
 
 Tag = tuple[str, Value]
 """The key of a `Literal` field and one of its values, by which a union's member is recognised."""
-_TO_THE_LAST_DIGIT = Comparison(allows_rounding=False)
-_AS_RESULT = Writing(Purpose.RESULT, False)
+_AS_RESULT = Writing(False, is_result=True)
+_TO_THE_LAST_DIGIT = Comparison(_AS_RESULT, allows_rounding=False)
 
 
 class RecordForm(Form):
@@ -42,7 +42,7 @@ class RecordForm(Form):
 
     Args:
         tag: of a member of a union. msgspec knows tags only in Structs, so it needs a stand-in.
-        is_for_results: see `form_of`.
+        is_for_results: it reads the fields with `init=False` too, which no caller may set.
 
     Attributes:
         fields: those of the record without the tag. The builder adds their forms to `parts`.
@@ -63,40 +63,37 @@ class RecordForm(Form):
                 self._tag_values[field.name] = get_args(bare(field.hint))[index]
             else:
                 self.fields.append(field)
+        self._ignored = {
+            each for each in self.fields if not (each.is_in_init or each.is_tag or is_for_results)
+        }
+        if is_for_results:
+            self.is_native &= not record.has_post_init  # see `_made_as_sent`
+        else:
+            self.is_native &= not self._ignored
+            self.is_lossless = not (self._ignored or record.has_post_init)
+        self._names = frozenset(record.fields)
         self._keys_with_defaults = {each.key for each in self.fields if _has_default(each)}
         if record.is_dict:
             self.classes = frozenset({dict})
 
     @cached_property
-    def held_by_class(self) -> frozenset[str]:
-        """The fields that an object may leave to its class; msgspec writes only its `__dict__`."""
-        return frozenset(self._class_attributes())
+    def held_by_class(self) -> dict[str, object]:
+        """What the class has under the names of its fields. msgspec writes only a `__dict__`."""
+        names = self.record.fields if self.record.has_attributes else ()
+        found = ((name, inspect.getattr_static(self.record.kind, name, UNSET)) for name in names)
+        return {n: e for n, e in found if e is not UNSET and not inspect.ismemberdescriptor(e)}
 
     @cached_property
     def needs_writing(self) -> bool:
         """Whether a field is behind a descriptor, as in an ORM's class, or has an unfit default."""
-        found = self._class_attributes().values()
+        found = self.held_by_class.values()
         return bool(self.unfit_defaults) or any(hasattr(type(each), "__get__") for each in found)
-
-    def _class_attributes(self) -> dict[str, object]:
-        """Return what the class itself has under the names of its fields, other than slots."""
-        if not self.record.has_attributes:
-            return {}
-        found = {}
-        for name in self.record.fields:
-            attribute = inspect.getattr_static(self.record.kind, name, UNSET)
-            if attribute is not UNSET and not inspect.ismemberdescriptor(attribute):
-                found[name] = attribute
-        return found
 
     @cached_property
     def unfit_defaults(self) -> set[Field]:
         """The fields whose default lacks the annotated type, as in `size: int = None`."""
-        unfit = set()
-        for field, form in self._field_forms():
-            if type(field.default) in SCALARS and not _fits(form, field.default):
-                unfit.add(field)
-        return unfit
+        scalars = (pair for pair in self._field_forms() if type(pair[0].default) in SCALARS)
+        return {field for field, form in scalars if not _fits(form, field.default)}
 
     @cached_property
     def contains_itself(self) -> bool:
@@ -104,7 +101,7 @@ class RecordForm(Form):
         return any(getattr(each, "record", None) is self.record for each in forms_in(*self.parts))
 
     def _field_forms(self) -> Iterator[tuple[Field, Form]]:
-        return zip(self.fields, self.parts, strict=True)
+        return zip(self.fields, self.parts, strict=False)
 
     # -- wire types ---------------------------------------------------------------------
 
@@ -112,10 +109,10 @@ class RecordForm(Form):
         """See `Form`."""
         identity = self.record, self._tag
         if identity not in wires.stand_ins:
-            made = self._stand_in([_stand_in_field(each, wires) for each in self.fields])
+            made = self._stand_in([self._stand_in_field(each, wires) for each in self.fields])
             wires.stand_ins[identity] = made
             # msgspec reads annotations at their first use, so they can refer to the Struct itself.
-            types = map(wires.of, self.parts)
+            types = (wires.of(form) for _, form in self._field_forms())
             made.__annotations__ = dict(zip(made.__struct_fields__, types, strict=True))
         return wires.stand_ins[identity]
 
@@ -140,6 +137,16 @@ class RecordForm(Form):
             forbid_unknown_fields=record.forbids_unknown,
         )
 
+    def _stand_in_field(self, field: Field, wires: WireTypes) -> object:
+        """Return a field of the stand-in. Where it holds UNSET, `read` takes the default."""
+        if (field.required and field not in self._ignored) or wires.requires_all:
+            return msgspec.field(name=field.key)
+        if wires.has_defaults and field.factory and field.starts_empty:
+            return msgspec.field(name=field.key, default_factory=field.factory)
+        is_constant = type(field.default) in SCALARS or isinstance(field.default, enum.Enum)
+        is_shown = wires.has_defaults and is_constant
+        return msgspec.field(name=field.key, default=field.default if is_shown else UNSET)
+
     # -- writing ------------------------------------------------------------------------
 
     def are_ready(self, values: list[Value]) -> bool:
@@ -150,30 +157,20 @@ class RecordForm(Form):
             return False
         if self.contains_itself and len(set(map(id, values))) < len(values):
             return False  # objects that refer to each other would multiply at each level
-        kinds = set(map(type, values))
-        if kinds == {dict}:
-            return self._are_dicts_ready(values)
-        if kinds != self.classes and not self._are_subclasses_ready(kinds, values):
-            return False
+        if type(values[0]) is dict:
+            return {dict}.issuperset(map(type, values)) and self._are_dicts_ready(values)
+        kind = self.record.kind
         try:
-            if self.held_by_class and not all(map(self.held_by_class.issubset, map(vars, values))):
-                return False
+            for name in self.held_by_class or [None]:
+                for each in values:  # This loop is quicker than `map` with its calls.
+                    if type(each) is not kind or (name and name not in each.__dict__):
+                        return False
             for field, form in self._unready_fields:
                 if not form.are_ready(list(map(attrgetter(field.name), values))):
                     return False
         except AttributeError, TypeError:
             return False
         return not self.needs_writing
-
-    def _are_subclasses_ready(self, kinds: set[type], values: list[Value]) -> bool:
-        """Return True if they hold all fields. The validation of a result drops their others."""
-        names = frozenset(self.record.fields)
-        if not (self.is_for_results and self.record.has_attributes):
-            return False
-        for kind in kinds:
-            if not (issubclass(kind, self.record.kind) and kind.__dictoffset__):
-                return False
-        return all(map(names.issubset, map(vars, values)))
 
     def _are_dicts_ready(self, values: list[Value]) -> bool:
         """Return True if dicts that stand for the objects leave no default to be filled in."""
@@ -200,9 +197,8 @@ class RecordForm(Form):
             if type(value) not in SCALARS and not isinstance(value, Collection):
                 raise self._unexpected(value)
             return write_untyped(value, how)  # the validation names what it is instead
-        if self._is_flat and JSON_SCALARS.issuperset(map(type, given.values())):
-            if how.is_result:
-                return self._constant_defaults | given
+        is_whole = self.is_flat and given.keys() == self._names
+        if is_whole and JSON_SCALARS.issuperset(map(type, given.values())):
             return given
         if not (self.is_native or how.in_instance) and record.has_attributes:
             how = how._replace(in_instance=isinstance(value, record.kind))
@@ -231,17 +227,10 @@ class RecordForm(Form):
         return written
 
     @cached_property
-    def _is_flat(self) -> bool:
-        """Whether scalars in all its fields need no work."""
-        has_defaults = self._keys_with_defaults == self._constant_defaults.keys()
-        is_usual = self.is_native and self.record.has_attributes and not self.unfit_defaults
-        return is_usual and has_defaults
-
-    @cached_property
-    def _constant_defaults(self) -> dict[str, Value]:
-        return {
-            each.key: each.default for each in self.fields if type(each.default) in JSON_SCALARS
-        }
+    def is_flat(self) -> bool:
+        """Whether its objects have attributes, none of which needs a look."""
+        is_usual = self.is_native and self.record.has_attributes and not self.needs_writing
+        return is_usual and not self._unready_fields
 
     def _unexpected(self, value: Value) -> UnfitError:
         return UnfitError(f"Expected `{shown(self.hint)}`, got `{type(value).__name__}`")
@@ -312,7 +301,7 @@ class RecordForm(Form):
             if (part := given.get(field.key, UNSET)) is not UNSET:
                 values[field.name] = at(field.key, form.complete, part)
             elif field.required:
-                raise UnfitError("this required field is missing").within(field.key)
+                raise UnfitError(MISSING).within(field.key)
         return self._made(values)
 
     # -- reading ------------------------------------------------------------------------
@@ -323,7 +312,7 @@ class RecordForm(Form):
             return value
         values = dict(self._tag_values)
         for field, form, part in zip(self.fields, self.parts, astuple(value), strict=True):
-            if part is UNSET:
+            if part is UNSET or field in self._ignored:
                 continue
             if not form.is_native:
                 part = at(field.key, form.read, part, how)
@@ -342,10 +331,8 @@ class RecordForm(Form):
         """Return an object with these fields, and with the defaults of all others."""
         fields = self.record.fields
         if len(values) < len(fields) and not self.record.is_dict:
-            values = {
-                name: values[name] if name in values else each.make_default()
-                for name, each in fields.items()
-            }
+            whole = {n: values[n] if n in values else f.make_default() for n, f in fields.items()}
+            values = {name: each for name, each in whole.items() if each is not NODEFAULT}
         try:
             return self.record.make(values)
         except (ValueError, TypeError) as exc:  # msgspec words these alike
@@ -365,7 +352,7 @@ class RecordForm(Form):
             if is_converted or now is before:
                 continue
             # An equal field stays, since it may have got attributes that its snapshot lacks.
-            if not _TO_THE_LAST_DIGIT.difference(before, now, place):
+            if _TO_THE_LAST_DIGIT.are_equal(before, now, place):
                 continue
             if self.record.is_struct:
                 msgspec.structs.force_setattr(made, field.name, before)
@@ -374,10 +361,81 @@ class RecordForm(Form):
         return made
 
 
+class Parameters(msgspec.Struct):
+    """The base of the Structs that hold the arguments of a method."""
+
+
+class ParametersForm(RecordForm):
+    """Writes the dict of a call's arguments. It reads back only those that need it."""
+
+    @cached_property
+    def by_name(self) -> dict[str, Form]:
+        """The form of each parameter."""
+        return {field.name: form for field, form in self._field_forms()}
+
+    def write(self, value: Value, how: Writing) -> Value:
+        """See `Form`. The server refuses an argument that the method lacks."""
+        written = {}
+        for name, part in value.items():
+            form = self.by_name.get(name)
+            try:
+                if form is None:
+                    part = write_untyped(part, how)
+                elif not (form.is_native and type(part) in JSON_SCALARS):
+                    part = form.checked(part, how)
+            except UnfitError as error:
+                raise error.within(name) from None
+            written[name] = part
+        return written
+
+    checked = write
+
+    def read(self, value: Value, how: Reading) -> Value:
+        """See `Form`."""
+        if self.is_native:
+            return value
+        found = {}
+        for (name, form), part in zip(self.by_name.items(), astuple(value), strict=True):
+            if part is not UNSET:
+                found[name] = part if form.is_native else at(name, form.read, part, how)
+        return self.record.kind(**found)
+
+
+class OpenDictForm(RecordForm):
+    """The form of a TypedDict with `extra_items`, whose form is the last of its parts."""
+
+    def wire_type(self, wires: WireTypes) -> Hint:
+        """See `Form`. msgspec would drop the further keys, so each value is read alone."""
+        return super().wire_type(wires) if wires.describes else dict[str, Any]
+
+    def are_ready(self, values: list[Value]) -> bool:
+        """See `Form`."""
+        return not values
+
+    def write(self, value: Value, how: Writing) -> Value:
+        """See `Form`."""
+        if not isinstance(value, Mapping):
+            raise self._unexpected(value)
+        return {key: at(key, form.sealed, value[key], how) for key, form in self._paired(value)}
+
+    def read(self, value: Value, how: Reading) -> Value:
+        """See `Form`."""
+        return {key: at(key, form.read_plain, value[key], how) for key, form in self._paired(value)}
+
+    def has_read(self, value: Value) -> bool:
+        """See `Form`."""
+        return type(value) is dict
+
+    def _paired(self, value: Mapping[str, Value]) -> Iterator[tuple[str, Form]]:
+        for field in self.fields:
+            if field.required and field.key not in value:
+                raise UnfitError(MISSING).within(field.key)
+        forms = {field.key: form for field, form in self._field_forms()}
+        return ((key, forms.get(key, self.parts[-1])) for key in value)
+
+
 def _has_default(field: Field) -> bool:
-    if field.factory is not None:
-        return True
-    return field.default is not NODEFAULT and field.default is not UNSET
+    return bool(field.factory) or not (field.default is NODEFAULT or field.default is UNSET)
 
 
 def _snapshot(value: Value) -> Value:
@@ -399,15 +457,3 @@ def _fits(form: Form, default: Value) -> bool:
     except REFUSALS:
         return False
     return True
-
-
-def _stand_in_field(field: Field, wires: WireTypes) -> object:
-    """Return the field of a stand-in. Where it holds UNSET, `read` takes the class's default."""
-    if field.required or wires.requires_all:
-        return msgspec.field(name=field.key)
-    if wires.has_defaults and field.factory and field.starts_empty:
-        return msgspec.field(name=field.key, default_factory=field.factory)
-    is_constant = type(field.default) in SCALARS or isinstance(field.default, enum.Enum)
-    if wires.has_defaults and is_constant:
-        return msgspec.field(name=field.key, default=field.default)
-    return msgspec.field(name=field.key, default=UNSET)

@@ -4,10 +4,13 @@ import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
 from operator import is_
+from types import get_original_bases
 from typing import (
     Any,
     Final,
     Literal,
+    Never,
+    NoReturn,
     NotRequired,
     Required,
     Self,
@@ -25,7 +28,9 @@ from libevrpc.encoding.hints import (
     UnreadableHintError,
     annotations_of,
     bare,
+    bound_to,
     hint_of,
+    hint_or,
     origin_of,
     substituted,
     types_for,
@@ -65,15 +70,13 @@ class Field:
         name: of the attribute.
         key: under which the class writes it.
         read_paths: where a class of Pydantic looks for it, in order.
-        is_compared: False for a dataclass's field with `compare=False`, which
-            `__post_init__` may set anew.
-        is_in_init: False for a dataclass's field with `init=False`, which Pydantic does not read.
+        is_compared: False for a field with `compare=False`.
+        is_in_init: False for a field with `init=False`, which no caller can set.
         marks: what Pydantic has taken out of its `Annotated` and its `Field(...)`.
         has_validator: a method of its model validates it.
         serializers: the marks and the methods of its model that write it.
         is_excluded: its model never writes it.
-        has_exclusion_rule: its model writes it depending on its value, by `exclude_if`.
-        is_tagged: its union has a `discriminator`.
+        exclude_if: tells for a value whether a result leaves it out.
     """
 
     name: str
@@ -89,18 +92,12 @@ class Field:
     has_validator: bool = False
     serializers: tuple[object, ...] = ()
     is_excluded: bool = False
-    has_exclusion_rule: bool = False
-    is_tagged: bool = False
+    exclude_if: Callable[[Value], bool] | None = None
 
     @property
-    def has_rules(self) -> bool:
-        """Whether Pydantic has constraints or validators for it that `hint` does not show."""
-        return self.has_validator or any(each not in self.serializers for each in self.marks)
-
-    @property
-    def may_stay_local(self) -> bool:
-        """Whether an argument may leave it out: it is excluded, and the receiver has a default."""
-        return self.is_excluded and not self.required
+    def stays_local(self) -> bool:
+        """Whether an argument leaves it out. A union needs even an excluded tag."""
+        return self.is_excluded and not (self.required or self.is_tag)
 
     @property
     def is_tag(self) -> bool:
@@ -124,25 +121,6 @@ class Field:
         """Whether its factory may make another value each time, as `uuid4` does."""
         return self.factory is not None and not self.starts_empty
 
-    @property
-    def is_mutable(self) -> bool:
-        """Whether its default is the same in every process, but can be changed in place."""
-        return self.starts_empty or type(self.default).__hash__ is None
-
-    def is_default(self, value: Value) -> bool:
-        """Return True if a receiver would give the field this value if it were not sent."""
-        if self.starts_empty:
-            kind: object = type(value)
-            return kind is self.factory and not value
-        if value is self.default:
-            return True
-        if type(value) is not type(self.default):  # 0 equals False, but is sent otherwise
-            return False
-        try:
-            return bool(value == self.default)
-        except ValueError:  # an array of numpy has no single answer
-            return False
-
     def make_default(self) -> Value:
         """Return the value of the field if it is not sent; NODEFAULT if it has none."""
         if self.factory is None:
@@ -162,7 +140,9 @@ class Record:
         unreadable: why an annotation cannot be read, which then counts as `Any`; empty: all can.
         config: that of a class of Pydantic.
         tag: the key and the value by which a Struct differs from others in a union.
-        has_newer_hints: it uses `Self` or `ReadOnly`, which msgspec does not read.
+        extra: the hint of its undeclared keys, if it keeps them; else NODEFAULT.
+        has_newer_hints: it uses `Self`, `ReadOnly`, `closed` or a default of a type parameter,
+            which msgspec does not read.
         has_post_init: making an object runs a `__post_init__`, or validators of attrs.
     """
 
@@ -194,7 +174,19 @@ class Record:
         self._post_init = getattr(kind, "__post_init__", getattr(kind, "__attrs_post_init__", None))
         self.has_post_init = bool(self._post_init or self._validated)
 
-        self.has_newer_hints = bool(getattr(kind, "__readonly_keys__", ()))
+        self.extra: Hint = NODEFAULT
+        if self.is_dict:
+            self.extra = _extra_items(hint)
+            if self.extra in (Never, NoReturn):
+                self.extra, self.forbids_unknown = NODEFAULT, True
+        elif self.config.get("extra") == "allow":
+            held = hint_or(kind, "__pydantic_extra__", Any)
+            self.extra = get_args(held)[1] if origin_of(held) is dict and get_args(held) else Any
+        self.has_newer_hints = bool(
+            getattr(kind, "__readonly_keys__", ())
+            or (self.is_dict and self.forbids_unknown)
+            or (hint is kind and _arguments_of(hint))
+        )
         self.fields: dict[str, Field] = {}
         for field in self._fields():
             field_hint = _with_self(field.hint, hint)
@@ -237,11 +229,6 @@ class Record:
         return dict(getattr(self.kind.__pydantic_decorators__, group))
 
     @cached_property
-    def written_keys(self) -> frozenset[str]:
-        """The keys under which it writes its fields."""
-        return frozenset(each.key for each in self.fields.values())
-
-    @cached_property
     def read_keys(self) -> frozenset[object]:
         """The keys of a map under which it looks for any of its fields."""
         keys = set()
@@ -266,7 +253,8 @@ class Record:
         """Return True if a Struct with `omit_defaults` leaves this value of a field out."""
         if not self.omits_defaults or self.is_array:
             return False
-        return value is field.default or (field.starts_empty and field.is_default(value))
+        is_empty = field.starts_empty and type(value) is field.factory and not value
+        return value is field.default or is_empty
 
     def make(self, values: dict[str, Value]) -> Value:
         """Return an object with these fields, as msgspec builds it: without calling `__init__`."""
@@ -325,8 +313,7 @@ class Record:
                 has_validator=bool(self._methods_for(name, "field_validators")),
                 serializers=tuple(serializers),
                 is_excluded=bool(info.exclude),
-                has_exclusion_rule=getattr(info, "exclude_if", None) is not None,
-                is_tagged=info.discriminator is not None,
+                exclude_if=info.exclude_if,
             )
 
     def _methods_for(self, name: str, group: str) -> list[object]:
@@ -364,16 +351,8 @@ class Record:
             factory = None if each.default_factory is dataclasses.MISSING else each.default_factory
             required = default is NODEFAULT and factory is None
             hint = _unqualified(hints[each.name])
-            yield Field(
-                each.name,
-                each.name,
-                hint,
-                required,
-                default,
-                factory,
-                is_compared=each.compare,
-                is_in_init=each.init,
-            )
+            options = {"is_compared": each.compare, "is_in_init": each.init}
+            yield Field(each.name, each.name, hint, required, default, factory, **options)
 
     def _tuple_fields(self) -> Iterator[Field]:
         for name, hint in self._hints(self.kind._fields).items():
@@ -391,7 +370,8 @@ class Record:
             required = each.default is NOTHING
             factory = getattr(each.default, "factory", None)
             default = NODEFAULT if required or factory else each.default
-            yield Field(each.name, each.name, hint, required, default, factory, is_compared=each.eq)
+            options = {"is_compared": each.eq, "is_in_init": each.init}
+            yield Field(each.name, each.name, hint, required, default, factory, **options)
 
     def _hints(self, names: list[str]) -> dict[str, Hint]:
         """Return the annotations of these fields, with their type variables filled in."""
@@ -444,8 +424,19 @@ def _with_self(hint: Hint, owner: Hint) -> Hint:
 
 def _arguments_of(hint: Hint) -> dict[Hint, Hint]:
     """Return the type that a generic hint gives to each variable of its class."""
-    variables = getattr(get_origin(hint), "__parameters__", ())
-    return dict(zip(variables, get_args(hint), strict=False))
+    return bound_to(getattr(origin_of(hint), "__parameters__", ()), get_args(hint))
+
+
+def _extra_items(hint: Hint) -> Hint:
+    """Return a TypedDict's `extra_items`, which it may inherit; `Never` if closed (PEP 728)."""
+    kind = origin_of(hint)
+    extra = getattr(kind, "__extra_items__", NODEFAULT)
+    if getattr(kind, "__closed__", None):
+        return Never
+    if extra is NODEFAULT or "NoExtraItems" in repr(extra):  # typing_extensions has its own
+        bases = filter(lambda each: _is_typed_dict(origin_of(each)), get_original_bases(kind))
+        extra = next((e for e in map(_extra_items, bases) if e is not NODEFAULT), NODEFAULT)
+    return substituted(_unqualified(extra), _arguments_of(hint))
 
 
 def _unqualified(hint: Hint) -> Hint:
@@ -496,24 +487,34 @@ def _is_typed_dict(kind: Hint) -> bool:
     return isinstance(kind, type) and issubclass(kind, dict) and hasattr(kind, "__total__")
 
 
+def kept_by_hint[Made](make: Callable[..., Made]) -> Callable[..., Made]:
+    """Keep what a function makes of a hint, if that has a hash.
+
+    `A | B` equals `B | A` but is read otherwise, so the spelling counts too.
+    """
+    kept = lru_cache(maxsize=KEPT_MAX)(lambda hint, spelling, *more: make(hint, *more))
+
+    def get(hint: Hint, *more: object) -> Made:
+        if isinstance(hint, type):
+            return kept(hint, "", *more)
+        try:
+            hash(hint)
+        except TypeError:
+            return make(hint, *more)
+        return kept(hint, repr(hint), *more)
+
+    return get
+
+
+@kept_by_hint
 def record_of(hint: Hint) -> Record | None:
     """Return the description of a class that is sent as its fields; None for any other hint."""
-    try:
-        return _kept_record(hint)
-    except TypeError:  # a type argument has no hash
-        return _kept_record.__wrapped__(hint)
-
-
-@lru_cache(maxsize=KEPT_MAX)
-def _kept_record(hint: Hint) -> Record | None:
     kind = origin_of(hint)
     if not isinstance(kind, type):
         return None
     is_named_tuple = issubclass(kind, tuple) and hasattr(kind, "_field_defaults")
     has_fields = any(hasattr(kind, each) for each in _RECORD_ATTRIBUTES)
-    if has_fields or is_named_tuple or _is_typed_dict(kind):
-        return Record(hint)
-    return None
+    return Record(hint) if has_fields or is_named_tuple or _is_typed_dict(kind) else None
 
 
 def records_among(hints: Iterable[Hint]) -> list[Record]:

@@ -12,6 +12,7 @@ import cmath
 import math
 import sys
 from collections.abc import Collection
+from itertools import chain
 
 from libevrpc.encoding.typed.other_types import Value
 
@@ -43,9 +44,9 @@ def _tolerances(epsilon: float, largest: float) -> tuple[float, float]:
 
 def are_vectors_close(one: Collection[Value], other: Collection[Value]) -> bool:
     """Return True if two collections of equal length have floats that differ only by rounding."""
-    numbers = [*one, *other]
-    if not all(isinstance(each, float) for each in numbers):
+    if not all(isinstance(each, float) for each in chain(one, other)):
         return False
+    numbers = [*one, *other]
     largest = max(filter(math.isfinite, map(abs, numbers)), default=0.0)
     relative, absolute = _tolerances(sys.float_info.epsilon, largest)
     for sent, read in zip(one, other, strict=True):

@@ -1,13 +1,16 @@
 """Writes a value by its own type, where the annotation is `Any` or is not known."""
 
 import enum
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Hashable, Iterable, Iterator
+from functools import lru_cache
 from itertools import chain
 from uuid import UUID
 
 import msgspec
 from msgspec.msgpack import Ext
 
+from libevrpc.encoding.typed.contents import held
 from libevrpc.encoding.typed.other_types import (
     SCALARS,
     TIMES,
@@ -18,69 +21,59 @@ from libevrpc.encoding.typed.other_types import (
     in_whole_minutes,
     is_array_value,
     is_model,
+    is_secret,
     simplified,
 )
 from libevrpc.encoding.typed.own_types import REGISTERED, conversion_for
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
-from libevrpc.encoding.typed.records import Record, record_of
-from libevrpc.encoding.typed.writing import Purpose, Writing, Written, stays_with_caller, unwrapped
+from libevrpc.encoding.typed.records import KEPT_MAX, Record, record_of
+from libevrpc.encoding.typed.writing import Writing, Written, to_builtins, unwrapped
 
 _AS_THEY_ARE = SCALARS - TIMES
 _CONTAINERS = frozenset({dict, list, tuple})
 _ARRAYS = (list, tuple, set, frozenset)
+_SURROGATE = re.compile("[\ud800-\udfff]")
 _LEVELS_SCANNED_MAX = 8
 """A deeper value may contain itself, which `write_untyped` then finds out."""
 _SAFE_KEY_TYPES: tuple[set[type], ...] = (set(), {str}, {int})
 """Keys of one of these types alone are sent as they are, and no two of them become equal."""
 
 
-def are_ready(values: list[Value]) -> bool:
-    """Return True if `write_untyped` would change nothing in these values.
+def kinds_in_data(values: list[Value]) -> set[type] | None:
+    """Return the classes within values that `write_untyped` would leave as they are; else None.
 
     It looks at one level of all values at a time, which leaves most of the work to loops in C.
     """
+    found: set[type] = set()
     for _ in range(_LEVELS_SCANNED_MAX):
-        kinds = set(map(type, values)) - _AS_THEY_ARE
+        found |= (kinds := set(map(type, values)))
+        kinds -= _AS_THEY_ARE
+        if not all(map(is_plain_enum, kinds - TIMES - _CONTAINERS)):
+            return None
         if kinds & TIMES and not have_whole_minutes([v for v in values if type(v) in TIMES]):
-            return False
-        if kinds <= TIMES:
-            return True
-        for kind in kinds - TIMES - _CONTAINERS:
-            if (parts_of := _taking_apart(kind, values)) is None:
-                return False
-            values = [parts_of(each) if type(each) is kind else each for each in values]
+            return None
+        if kinds.isdisjoint(_CONTAINERS):
+            return found
         # Each container counts once, or one that contains itself would multiply at each level.
         containers = {id(each): each for each in values if type(each) in _CONTAINERS}.values()
         maps = [each for each in containers if type(each) is dict]
-        if set(map(type, chain.from_iterable(maps))) not in _SAFE_KEY_TYPES:
-            return False
+        if (keys := set(map(type, chain.from_iterable(maps)))) not in _SAFE_KEY_TYPES:
+            return None
+        if str in keys and not _is_unicode("".join(chain.from_iterable(maps))):
+            return None
+        found |= {Hashable} if int in keys else set()  # JSON has no such keys
         arrays = [each for each in containers if type(each) is not dict]
         values = list(chain.from_iterable([*map(dict.values, maps), *arrays]))
-    return False
+    return None
 
 
-def _taking_apart(kind: type, values: list[Value]) -> Callable[[Value], Value] | None:
-    """Return what makes a container of an object that msgspec writes whole; else None."""
-    if REGISTERED.keys() & kind.__mro__:
-        return None
-    if kind in (set, frozenset):
-        return list
-    # msgspec would ignore an enum's own property `value`.
+@lru_cache(maxsize=KEPT_MAX)
+def is_plain_enum(kind: type) -> bool:
+    """Return True for an enum of texts or integers. msgspec would ignore its own `value`."""
     definers = [each for each in kind.__mro__ if "value" in vars(each)]
-    if definers == [enum.Enum] and not record_of(kind):
-        return lambda member: [member.value]
-    return vars if _are_plain_dataclasses(kind, values) else None
-
-
-def _are_plain_dataclasses(kind: type, values: list[Value]) -> bool:
-    """Return True if the values of a class are dataclasses whose `__dict__` has just the fields."""
-    record = record_of(kind)
-    if not (record and record.has_attributes and hasattr(kind, "__dataclass_fields__")):
+    if definers != [enum.Enum] or REGISTERED.keys() & kind.__mro__:
         return False
-    if not kind.__dictoffset__:
-        return False
-    names = record.fields.keys()
-    return all(vars(each).keys() == names for each in values if type(each) is kind)
+    return all(type(each.value) in (str, int) for each in vars(kind)["_member_map_"].values())
 
 
 def write_untyped(value: Value, how: Writing) -> Value:
@@ -113,9 +106,20 @@ def write_untyped(value: Value, how: Writing) -> Value:
                 raise error.within(key) from None
     if kind is not dict:
         return kind(written)  # a tuple may be a key
+    refuse_surrogates(value)
     if set(map(type, value)) in _SAFE_KEY_TYPES:
         return written
     return with_keys([write_untyped(each, how) for each in value], list(written.values()), how)
+
+
+def refuse_surrogates(keys: Iterable[Value]) -> None:
+    """Raise UnfitError for a key that is no Unicode text. Pydantic would replace its characters."""
+    if not _is_unicode("".join([each for each in keys if type(each) is str])):
+        raise unsendable("a key has a lone surrogate")
+
+
+def _is_unicode(text: str) -> bool:
+    return text.isascii() or not _SURROGATE.search(text)
 
 
 def with_keys(keys: list[Value], values: list[Value], how: Writing) -> dict[Value, Value]:
@@ -149,32 +153,37 @@ def _outer_layer(value: Value, how: Writing) -> Value:
         return tuple(value)
     if isinstance(value, UUID | Ext | Written) or is_array_value(value):
         return value
+    if is_secret(value) and not how.is_result:
+        return write_untyped(value.get_secret_value(), how)
     record = record_of(kind)
     # Under `Any`, a dataclass of Pydantic is sent like other dataclasses.
-    if is_model(kind) or (record and record.is_pydantic and how.purpose is Purpose.BY_NAME):
-        from libevrpc.encoding.typed.models.adapter import write_by_class
+    if record and (is_model(kind) or (record.is_pydantic and how.by_name)):
+        from libevrpc.encoding.typed.models import arguments, results
 
-        return write_by_class(value, how)
-    if record:
-        return _fields_of(value, record, how)
-    return _simplest(value, how)
+        if how.is_result:
+            return results.writer_of(kind).write(value, Writing(how.is_json, is_result=True))
+        return arguments.write_by_class(value, record, how)
+    if record and how.by_name:  # Its receiver probably has the same class.
+        from libevrpc.encoding.typed.builder import form_if_any
+
+        if form := form_if_any(kind):
+            return Written(to_builtins(form.checked(value, how), how.is_json))
+    return fields_of(value, record) if record else _simplest(value)
 
 
-def _fields_of(value: Value, record: Record, how: Writing) -> Plain:
+def fields_of(value: Value, record: Record) -> Plain:
     """Return the fields of an object. msgspec would miss those that only its class holds."""
     found = record.tag_map()
     for each in record.fields.values():
-        if stays_with_caller(each, how):
-            continue
-        part = getattr(value, each.name, msgspec.UNSET)
-        if part is not msgspec.UNSET and not record.omits(each, part):
-            found[each.name if record.is_pydantic else each.key] = part
-    if record.is_array:
-        return tuple(found.values())
-    return found
+        part = held(value, each.name, msgspec.UNSET)
+        if not (part is msgspec.UNSET or each.stays_local or record.omits(each, part)):
+            found[each.name if record.is_pydantic and not is_model(record.kind) else each.key] = (
+                part
+            )
+    return tuple(found.values()) if record.is_array else found
 
 
-def _simplest(value: Value, how: Writing) -> Value:
+def _simplest(value: Value) -> Value:
     """Return an object of any other class as a built-in one."""
     try:
         return simplified(value)
@@ -182,8 +191,8 @@ def _simplest(value: Value, how: Writing) -> Value:
         # It may be a scalar that only Pydantic knows, such as an IP address.
         if isinstance(value, Iterator | type) or not has_pydantic():
             raise
-        from libevrpc.encoding.typed.models.adapter import write_scalar
+        from libevrpc.encoding.typed.models.arguments import write_scalar
 
-        if (written := write_scalar(value, how)) is None:
+        if (written := write_scalar(value)) is None:
             raise
         return written

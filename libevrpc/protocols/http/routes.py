@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from libevrpc.encoding.compress import CompressType, compress, decompress
-from libevrpc.encoding.protobufs import JSON_FOR_HTTP, ContentType
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.lost_metadata import warn_of_lost_metadata
@@ -324,7 +324,7 @@ class HttpRoutes:
             return int(call.head.content_type)
         if entry.shape is None:  # a protobuf service
             return json_type_of(http.head.headers, self._context.json_names)
-        return JSON_FOR_HTTP if entry.shape.checked else ContentType.JSON
+        return ContentType.JSON
 
 
 def request_of(

@@ -235,9 +235,8 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
     ) -> bytes | Response:
         """See `ServerEngine`."""
         head = request.head
-        body = entry.encode(
-            result, head.reply_type if type(head) is Forwarded else head.content_type
-        )
+        is_other = type(head) is Forwarded and head.reply_type != head.content_type
+        body = entry.encode(result, head.reply_type if is_other else head.content_type)  # type: ignore[attr-defined]
         if extras is None:
             return body
         if extras.compress_type:

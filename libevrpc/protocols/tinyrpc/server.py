@@ -188,7 +188,7 @@ class TinyServer(ServerEngine):
         shape = entry.shape
         hint = shape and gob_schema(shape.result)
         if shape and shape.checked:
-            result = shape.checked(result, bool(hint), _is_json(request.state.body))
+            result = shape.checked(result, bool(hint))
         try:
             body = self._codec.encode_body(result, hint)
         except ProtocolError as exc:

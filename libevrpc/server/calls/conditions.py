@@ -5,7 +5,7 @@ import logging
 from libevrpc.call.option_keywords import ambiguity
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.protocols.engine import BROADCAST_FIELD, OPTIONS_FIELD
+from libevrpc.protocols.engine import BROADCAST_FIELD, OPTIONS_FIELD, take_types
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls.internal import Connection
 from libevrpc.server.services.methods import MethodEntry
@@ -21,6 +21,7 @@ _SHARED_PORT = (
 
 def unmet_condition(request: Request, entry: MethodEntry, owner: Connection) -> RpcError | None:
     """Return the error for a request whose `CONDITION_FIELDS` do not hold."""
+    take_types(request)
     fields = request.user_fields or {}
     positional, *options = fields.pop(OPTIONS_FIELD, "").split(" ")
     is_count = positional.isdecimal() and len(positional) < 10

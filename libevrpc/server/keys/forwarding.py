@@ -19,13 +19,13 @@ from libevrpc.config.credentials import ShownToken
 from libevrpc.config.derived import tls_mode
 from libevrpc.config.server_settings import ServerSettings
 from libevrpc.encoding.compress import CompressType, compress, decompress
-from libevrpc.encoding.protobufs import ContentType
+from libevrpc.encoding.protobufs import ContentType, WithTypes
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode
 from libevrpc.native import Lock
 from libevrpc.net.addresses import identity_in, parse_endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.net.dialer import DialOptions
-from libevrpc.protocols.engine import NOT_SERVED_MARK, ObjectShape, RequestExtras
+from libevrpc.protocols.engine import NOT_SERVED_MARK, TYPES_FIELD, ObjectShape, RequestExtras
 from libevrpc.protocols.events import UNARY, MessageLimits, Reply, Streams
 from libevrpc.protocols.prpc.codec import STATUS_FIELD, PrpcEncoder
 from libevrpc.protocols.prpc.extensions import (
@@ -154,11 +154,14 @@ class Forwarder:
         extras = None
         if request.attachment or request.log_id or compress_type:
             extras = RequestExtras(request.attachment, compress_type, request.log_id)
+        fields = {**(request.user_fields or {}), FORWARDED_FIELD: field}
+        if type(content_type := request.head.content_type) is WithTypes:
+            fields[TYPES_FIELD] = content_type.text
         frame = _encoder_of(relay.service, relay.method, relay.content_type).encode(
             correlation_id,
             payload,
             max(1, math.ceil((call.deadline_s - monotonic_s()) * 1000.0)),
-            {**(request.user_fields or {}), FORWARDED_FIELD: field},
+            fields,
             extras,
         )
         meta_bytes = len(frame) - len(payload) - len(request.attachment)
@@ -270,9 +273,7 @@ def _encoder_of(service: str, method: str, content_type: int) -> PrpcEncoder:
     return PrpcEncoder(FORWARDED_PREFIX + service, method, content_type)
 
 
-def _checked(
-    decode: Callable[[bytes, int], Any], body: bytes, as_objects: bool, for_json: bool
-) -> Any:
+def _checked(decode: Callable[[bytes, int], Any], body: bytes, as_objects: bool) -> Any:
     """Do `ObjectShape.checked` for a result that the owner has validated and written already."""
     from libevrpc.encoding.objects import decode_value  # A protobuf service does not need it.
 

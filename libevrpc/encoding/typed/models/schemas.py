@@ -1,426 +1,447 @@
-"""`Schema`: Pydantic's validator and serializer of one hint, with errors that name the field."""
+"""`Schema`: Pydantic's validators and serializers of one hint, from rewritten core schemas.
 
-import contextlib
-import json
-from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import cached_property, lru_cache
-from itertools import chain
+Each is built when it is first needed.
+"""
+
+import enum
+from collections.abc import Callable
+from functools import cached_property, partial
 from typing import Any
 
 import pydantic
-import pydantic_core
-from pydantic_core import SchemaSerializer, SchemaValidator, core_schema, to_jsonable_python
+from pydantic.json_schema import GenerateJsonSchema
+from pydantic_core import PydanticCustomError, SchemaSerializer, SchemaValidator
 
 from libevrpc.encoding.hints import Hint
-from libevrpc.encoding.typed.models.unset import MARK
-from libevrpc.encoding.typed.other_types import Plain, Value, pydantic_fields
-from libevrpc.encoding.typed.places import hints_in, place_of, records_in
-from libevrpc.encoding.typed.problems import UnfitError, path_of, unsendable
-from libevrpc.encoding.typed.records import KEPT_MAX, Record, record_of, records_among
+from libevrpc.encoding.typed.models.nodes import (
+    CLASSES,
+    VALIDATORS,
+    Node,
+    Tree,
+    body_of,
+    children,
+    fields_in,
+    read_path,
+)
+from libevrpc.encoding.typed.models.secrets import is_secret_writer, masked, revealed
+from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value
+from libevrpc.encoding.typed.problems import RefusedError, path_of
+from libevrpc.encoding.typed.records import literals_of, record_of
+from libevrpc.encoding.typed.untyped import write_untyped
+from libevrpc.encoding.typed.writing import Writing, unwrapped
 
-Node = dict[str, Any]
-"""One part of a core schema, by which Pydantic describes a type to its compiled code."""
-
-_WRONG_TYPE = ("Pydantic serializer warnings", "Unable to serialize unknown type")
-"""The texts with which its serializer reports a value of another type; they have no class."""
+type Change = Callable[[Node, Node], Node]
+_CONFIG: Any = {"ser_json_inf_nan": "constants"}
+"""By default, Pydantic would turn infinity under `Any` into None."""
 _ERRORS_READ_MAX = 1000
 """Pydantic makes a dict of each of its errors if the first one is asked for."""
-_PLAIN_NODES = {
-    *("none", "bool", "int", "float", "decimal", "str", "uuid", "literal", "enum", "any"),
-    *("date", "datetime", "timedelta", "list", "tuple", "dict", "default", "nullable"),
-    *("model", "model-fields", "model-field", "computed-field", "definitions", "definition-ref"),
+_ERROR_BYTES = 2000
+"""What an error takes, with its share of the copies of a short input."""
+_DEPTH_MAX = 200
+"""The limit of its parser, jiter."""
+_LISTS = {
+    *("list", "tuple", "set", "frozenset", "deque"),
+    *("dict", "frozendict", "ordered-dict", "counter"),
 }
-_CHANGING_KEYS = (
-    *("serialization", "serialization_exclude", "serialization_exclude_if"),
-    *("post_init", "custom_init", "root_model", "to_lower", "to_upper", "strip_whitespace"),
-)
-_HARMLESS_OPTIONS = {
-    *("title", "strict", "from_attributes", "extra_fields_behavior"),
-    *("validate_by_alias", "validate_by_name", "serialize_by_alias"),
-}
-_ALIKE_NODES = (_PLAIN_NODES - {"decimal", "timedelta"}) | {"set"}
-_UNLIKE_OPTIONS = ("strict", "on_error", "coerce_numbers_to_str", "validate_default", "missing")
-"""The names in these five constants are those of `pydantic_core.core_schema`."""
-_NO_SCHEMAS = ("metadata", "default")
-"""The keys of a node that hold the program's own values, which may look like nodes."""
-BINARY_BYTES = (
-    "Pydantic writes bytes as UTF-8 text; for binary data, give the model ser_json_bytes='base64'"
-    " and val_json_bytes='base64'"
-)
-to_json = json.JSONEncoder(check_circular=False, separators=(",", ":")).encode
-"""Keeps NaN and infinity, and refuses bytes. msgspec's and Pydantic's encoders change them."""
+"""The nodes with the option `fail_fast`."""
 
 
-def quick_json(data: Plain) -> str | bytes:
-    """Do `to_json` in a quarter of the time. It would turn bytes into text, so pass it none."""
-    return pydantic_core.to_json(data, inf_nan_mode="constants")
+class Way(enum.Enum):
+    """One way to dump a value. An argument has the keys that its class reads, and its secrets."""
 
+    RESULT = "as FastAPI sends it"
+    FOR_PROXY = "without the computed fields and the defaults that its own class would refuse"
+    ROUND_TRIP = "also without the other computed fields, and with `Json` fields as text"
+    AS_DICT = "an argument under `Any`: as it writes itself, but with its secrets"
+    PAIRED = "an argument with only those serializers of the program that have a validator"
+    BARE = "an argument with none of them"
+    WHOLE = "an argument with all of them"
 
-class InvalidError(UnfitError):
-    """Pydantic refuses a value.
-
-    Attributes:
-        errors: the details, as its `ValidationError` has them; empty if there are too many.
-    """
-
-    def __init__(self, error: pydantic.ValidationError) -> None:
-        count = error.error_count()
-        self.errors: list[pydantic_core.ErrorDetails] = []
-        if count > _ERRORS_READ_MAX:
-            super().__init__(f"{count} values in it are wrong or missing")
-            self.is_cut = True
-            return
-        self.errors = error.errors(include_url=False, include_context=False, include_input=False)
-        problem = self.errors[0]["msg"]
-        if count > 1:
-            problem += f" (and {count - 1} more)"
-        super().__init__(problem)
-        self.within(*self.errors[0]["loc"])
-        self.listed = [(path_of(each["loc"]), each["msg"]) for each in self.errors]
-
-
-class WrongTypeError(ValueError):
-    """A field was assigned a value of another type, or its model was made without validation."""
+    @property
+    def is_result(self) -> bool:
+        """Whether it masks secrets."""
+        return self in (Way.RESULT, Way.FOR_PROXY, Way.ROUND_TRIP)
 
 
 class Schema:
-    """Validates and serialises the values of one hint. Immutable, any thread.
+    """The core schema of one hint, and what is made of it. Immutable, any thread.
+
+    Attributes:
+        kinds: the types of its nodes.
 
     Raises:
         Exception: Pydantic does not know the hint; its errors have no common base.
     """
 
     def __init__(self, hint: Hint) -> None:
-        self.hint = hint
-        self.place = place_of(hint)
         self.adapter: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(hint)
         self.adapter.rebuild()  # a model may defer its schema
+        self.tree = tree = Tree(self.adapter.core_schema)
+        self.kinds = {each["type"] for each in tree.nodes}
+        self.has_classes = not self.kinds.isdisjoint(("model", "dataclass"))
+        self._built: dict[object, Any] = {}
 
-    def read(self, text: str | bytes) -> Value:
-        """Validate by the rules for JSON: a strict model takes a date as text only there."""
-        try:
-            return self.adapter.validate_json(text)
-        except pydantic.ValidationError as exc:
-            raise InvalidError(exc) from None
-
-    def read_data(self, data: Plain) -> Value:
-        """Do `read` for a shallow value in JSON's types, if possible without writing its JSON."""
-        if self._reads_objects_alike:
-            # A refusal is worded by the rules for JSON below, as for every other protocol.
-            with contextlib.suppress(pydantic.ValidationError):
-                return self.adapter.validate_python(data)
-        return self.read(quick_json(data))
-
-    def read_written(self, plain: Plain) -> Value:
-        """Do `read` for a value that is about to be sent, as its receiver will."""
-        text = to_json(plain)
-        # A receiver removes the marks first.
-        if MARK.decode() in text:
-            text = to_json(json.loads(text))
-        return self.read(text)
-
-    def validate(self, value: Value) -> Value:
-        """Validate a Python object, such as a row of an ORM, whose attributes have no aliases."""
-        try:
-            return self._validator.validate_python(value, from_attributes=True, by_name=True)
-        except pydantic.ValidationError as exc:
-            error = InvalidError(exc)
-            if error.errors and exc.errors(include_url=False)[0]["input"] is None:
-                error.problem += "; it is None"
-        raise error
-
-    def read_with_objects(self, data: Value) -> Value:
-        """Do `read` for decoded JSON in which some parts have their classes already."""
-        try:
-            # Only lax rules take JSON's forms among Python's objects, such as a date as text.
-            return self._validator.validate_python(data, strict=False)
-        except pydantic.ValidationError as exc:
-            raise InvalidError(exc) from None
-
-    def dump(self, value: Value, **options: Any) -> Plain:
-        """Return a value in JSON's types, by default in the form that `read` is meant to read."""
-        options = {"round_trip": True, "warnings": False} | options
-        return self._serializer.to_python(value, mode="json", by_alias=True, **options)
-
-    def dump_strictly(self, value: Value, **options: Any) -> Plain:
-        """Do `dump`, but raise WrongTypeError if a part may lack the type of its field."""
-        try:
-            return self.dump(value, warnings="error", **options)
-        except ValueError as exc:
-            if str(exc).startswith(_WRONG_TYPE):
-                raise WrongTypeError from None
-            raise
-
-    def of_field(self, name: str) -> tuple[Node, Node]:
-        """Return the core schema of one field of this model, and the model's configuration.
-
-        It has the field's validators and constraints, but not the validators of the whole model.
-
-        Raises:
-            LookupError: the model makes its schema itself.
-        """
-        fields, config = self._fields_and_config()
-        lists = (each["definitions"] for each in self.nodes if each["type"] == "definitions")
-        field = {"type": "definitions", "schema": fields[name]["schema"]}
-        return field | {"definitions": list(chain.from_iterable(lists))}, config
-
-    def fields_with_code(self) -> list[str]:
-        """Return the fields of this model that `read` may change. Raises as `of_field`."""
-        return [name for name, node in self._fields_and_config()[0].items() if _runs_code(node)]
-
-    def _fields_and_config(self) -> tuple[dict[str, Node], Node]:
-        model = [each for each in self.nodes if each.get("cls") is self.hint][0]  # noqa: RUF015
-        inner = model
-        while inner["type"] != "model-fields":
-            inner = inner["schema"]
-        return inner["fields"], model.get("config", {})
+    # -- what the schema says -----------------------------------------------------------
 
     @cached_property
-    def nodes(self) -> list[Node]:
-        """All parts of Pydantic's core schema."""
-        return list(nodes_in(self.adapter.core_schema))
-
-    @cached_property
-    def has_models_as_text(self) -> bool:
-        """Whether a part of it is a model within `Json`."""
-        inner = nodes_in([each for each in self.nodes if each["type"] == "json"])
-        return any(each["type"] in ("model", "definition-ref") for each in inner)
-
-    @cached_property
-    def is_reversible(self) -> bool:
-        """Whether `read` certainly undoes `dump`, since no code of the program takes part."""
-        return all(map(_is_plain, self.nodes)) and self.reads_its_keys
-
-    @cached_property
-    def has_independent_fields(self) -> bool:
-        """Whether it is reversible except for `fields_with_code`, which see no other field."""
-        others = nodes_in(self.adapter.core_schema, skips=_runs_code)
-        return all(map(_is_plain, others)) and not any(map(takes_info, self.nodes))
-
-    @cached_property
-    def has_validators(self) -> bool:
-        """Whether validation runs a function, which may have effects or look at the set fields."""
-        has_hooks = any(each.get("post_init") or each.get("custom_init") for each in self.nodes)
-        return has_hooks or any(each.startswith("function-") for each in self.node_types)
-
-    @cached_property
-    def reads_its_keys(self) -> bool:
-        """Whether each of its classes reads its fields from the keys under which it writes them."""
-        return all(each.reads_its_keys for each in records_in(self.hint))
-
-    @cached_property
-    def node_types(self) -> frozenset[str]:
-        """The kinds of its nodes, such as "any" or "function-after"."""
-        return frozenset(each["type"] for each in self.nodes)
+    def unsafe(self) -> list[Node]:
+        """The nodes that are not on the allow-list."""
+        return [each for each in self.tree.nodes if not self.tree.is_safe(each)]
 
     @cached_property
     def has_serializers(self) -> bool:
         """Whether a function of the program or of a type writes a part of the value."""
-        return any("serialization" in each for each in self.nodes)
+        return any("serialization" in each for each in self.unsafe)
 
     @cached_property
-    def has_outer_serializers(self) -> bool:
-        """Whether such a function writes a part that lies outside of all models."""
-        return any("serialization" in each for each in _outside_models(self.adapter.core_schema))
+    def similar(self) -> set[int]:
+        """The ids of the unions whose values may be read as another member."""
+        tree, unsafe = self.tree, set(map(id, self.unsafe))
+        # Those with an error of their own are inner parts of Pydantic's types, such as `Path`.
+        unions = (e for e in tree.nodes if e["type"] == "union" and "custom_error_type" not in e)
+        tops = ((e, [e, *map(tree.resolved, tree.members(e))]) for e in unions)
+        unsafe.update(id(e["keys_schema"]) for e in self.unsafe if "keys_schema" in e)  # all texts
+        return {id(each) for each, nodes in tops if not unsafe.isdisjoint(map(id, nodes))}
 
     @cached_property
-    def union_members(self) -> frozenset[type]:
-        """The classes that are members of a union with alternatives, at any depth."""
-        places = map(place_of, hints_in(self.hint))
-        return frozenset().union(*(each.classes for each in places if each.has_alternatives))
-
-    @property
-    def is_read_once(self) -> bool:
-        """Whether a value may hold an iterator, which a dump uses up."""
-        return "generator" in self.node_types
+    def reads_objects(self) -> bool:
+        """Whether Pydantic reads JSON's types as Python's objects just as it reads their JSON."""
+        nodes = self.tree.nodes
+        is_strict = any(
+            each.get("strict") or each.get("config", {}).get("strict") for each in nodes
+        )
+        return not is_strict and all(map(_is_simple_validator, self.unsafe))
 
     @cached_property
-    def may_hold_secrets(self) -> bool:
-        """Whether a valid value may have a part that is written as asterisks."""
-        return not self.is_reversible or "any" in self.node_types
+    def has_only_validators(self) -> bool:
+        """Whether it is lossless but for validators that take the usual forms of values."""
+        kinds = ("function-after", "function-before", "function-wrap")
+        return not self.has_serializers and all(each["type"] in kinds for each in self.unsafe)
 
     @cached_property
-    def is_ambiguous(self) -> bool:
-        """Whether a union outside of all models may be read as another member than was written."""
-        return any(place_of(each).is_ambiguous for each in hints_in(self.hint, in_models=False))
+    def tags(self) -> dict[type, set[str]]:
+        """The fields by which a union may choose each of its classes."""
+        found: dict[type, set[str]] = {}
+        for union in (each for each in self.tree.nodes if "choices" in each):
+            classes = [each for member in self.tree.members(union) for each in self._outer(member)]
+            named = union.get("discriminator")
+            names = {path[0] for path in named} if type(named) is list else {named}
+            fields = {kind: _tag_fields(kind, names) for kind in classes}
+            common = set.intersection(*fields.values()) if len(fields) > 1 else set()
+            for kind, own in fields.items() if len(fields) > 1 or named else ():
+                found.setdefault(kind, set()).update(name for name, _ in own - common)
+        return found
 
-    @cached_property
-    def _reads_objects_alike(self) -> bool:
-        """Whether a value that Pydantic takes as Python's objects is read as its JSON would be."""
-        for node in self.nodes:
-            options = node | node.get("config", {})
-            if node["type"] not in _ALIKE_NODES or any(map(options.get, _UNLIKE_OPTIONS)):
-                return False
-        return not self.has_validators  # a refusal would run them twice
-
-    @cached_property
-    def _validator(self) -> Any:
-        """A validator that runs no model's "after" and "wrap" validators on an instance."""
-        if not any(map(_class_validated_by, self.nodes)):
-            return self.adapter.validator
-        schema = _passing_instances(self.adapter.core_schema)
-        try:
-            # Only this private argument keeps Pydantic from using the validator that a class has.
-            return SchemaValidator(schema, _use_prebuilt=False)
-        except TypeError:  # instances in the fields of a model are then validated, as by FastAPI
-            return SchemaValidator(schema)
-
-    @cached_property
-    def _serializer(self) -> SchemaSerializer:
-        # Values under `Any` follow the outermost configuration, which a list of models lacks. Its
-        # default would turn infinity into None.
-        config: Any = {"ser_json_inf_nan": "constants"}
-        for record in records_among(hints_in(self.hint, in_records=False)):
-            config |= {k: v for k, v in record.config.items() if k.startswith("ser_json_")}
-        return SchemaSerializer(self.adapter.core_schema, config)
-
-
-def _is_plain(node: Node) -> bool:
-    """Return True if a node is known to read exactly what it writes. An unknown one is not."""
-    if node["type"] not in _PLAIN_NODES or any(map(node.get, _CHANGING_KEYS)):
-        return False
-    config: Node = node.get("config", {})
-    return config.keys() <= _HARMLESS_OPTIONS and config.get("extra_fields_behavior") != "allow"
-
-
-def takes_info(node: dict[str, Any]) -> bool:
-    """Return True for the node of a validator that has a parameter for `ValidationInfo`."""
-    function = node.get("function")
-    return isinstance(function, dict) and function.get("type") == "with-info"
-
-
-def _runs_code(node: Node) -> bool:
-    """Return True for the node of a field that is not plain, apart from the models within it."""
-    return node["type"] == "model-field" and not all(map(_is_plain, _outside_models(node)))
-
-
-def _outside_models(schema: object) -> Iterator[Node]:
-    return nodes_in(schema, skips=lambda node: node["type"] == "model")
-
-
-def _class_validated_by(node: Node) -> type | None:
-    """Return the class of which a node is the outermost `model_validator`; else None."""
-    inner = node
-    # A serializer's node has the type "function-wrap" too, but need not have a schema.
-    while inner.get("type") in ("function-after", "function-wrap") and "schema" in inner:
-        inner = inner["schema"]
-    if inner is node or "ref" not in node or inner["type"] not in ("model", "dataclass"):
-        return None
-    if inner.get("config", {}).get("revalidate_instances", "never") != "never":
-        return None
-    kind: type = inner["cls"]
-    return kind
-
-
-def _passing_instances(schema: Any) -> Any:
-    """Return a copy of a core schema in which instances bypass the validators of their model."""
-    if type(schema) in (list, tuple):
-        return type(schema)(map(_passing_instances, schema))
-    if type(schema) is not dict:
-        return schema
-    is_node = isinstance(schema.get("type"), str)
-    made: Any = dict(schema)
-    for key, part in schema.items():
-        if not (is_node and key in _NO_SCHEMAS):
-            made[key] = _passing_instances(part)
-    if not (is_node and (kind := _class_validated_by(schema))):
-        return made
-
-    def validate_unless_instance(value: Value, validate: Callable[[Value], Value]) -> Value:
-        if isinstance(value, kind):
-            return value
-        return validate(value)
-
-    ref = made.pop("ref")  # other nodes must refer to the wrapper now
-    return core_schema.no_info_wrap_validator_function(validate_unless_instance, made, ref=ref)
-
-
-def nodes_in(schema: object, skips: Callable[[Node], bool] = lambda node: False) -> Iterator[Node]:
-    """Yield a core schema and all its parts, each once, except the skipped ones and their parts."""
-    left = [schema]
-    seen = set()
-    for each in left:
-        if not isinstance(each, dict | list | tuple) or id(each) in seen:
-            continue
-        seen.add(id(each))
-        if isinstance(each, dict) and isinstance(each.get("type"), str):
-            if not skips(each):
-                yield each
-                left += (part for key, part in each.items() if key not in _NO_SCHEMAS)
-        elif isinstance(each, dict):  # such as the fields of a model, by their names
-            left += each.values()
+    def _outer(self, node: Node, seen: tuple[int, ...] = ()) -> list[Any]:
+        """Return the classes that a value of a node may be, or hold in its containers."""
+        node = self.tree.resolved(node)
+        if node["type"] in (*CLASSES, "dict", "any") and not node.get("root_model"):
+            inner = [node["values_schema"]] if "values_schema" in node else []
+            found = [node.get("cls", dict)]
         else:
-            left += each
+            inner, found = list(children(node)), []
+        inner = [] if id(node) in seen else inner
+        return found + [kind for each in inner for kind in self._outer(each, (*seen, id(node)))]
+
+    @cached_property
+    def skipped(self) -> dict[type, set[str]]:
+        """The fields of each model that a check need not read back. The empty name is for extras.
+
+        They are lossless, and no code of the program sees them.
+        """
+        tree = self.tree
+        if any(_sees_other_fields(each) for each in tree.nodes):
+            return {}
+        seen = {id(each) for each in tree.below(*self.unsafe)}
+        unions = (each for each in tree.nodes if "choices" in each)
+        seen |= {id(tree.resolved(member)) for each in unions for member in tree.members(each)}
+        models = [each for each in tree.nodes if each["type"] == "model"]
+        closed = {
+            each["cls"] for each in models if id(each) in seen or "extras_schema" in body_of(each)
+        }
+        unsafe = set(map(id, self.unsafe))
+        return {
+            each["cls"]: {""}
+            | {n for n, f in fields_in(each).items() if unsafe.isdisjoint(map(id, tree.below(f)))}
+            for each in models
+            if each["cls"] not in closed
+        }
+
+    def may_list_errors(self, size: int, bytes_max: int) -> bool:
+        """Return True if a message may have all its errors, each with its path and its input."""
+        return size * self._errors_per_byte * (size + _ERROR_BYTES) <= bytes_max
+
+    @cached_property
+    def _errors_per_byte(self) -> float:
+        """How many errors each byte of an invalid message can cause at most."""
+        known: dict[int, float] = {}
+
+        def readings(node: Node) -> float:
+            """Return how often one part of a value may be validated."""
+            if id(node) not in known:
+                known[id(node)] = 1
+                parts = (self.tree.resolved(node), *children(node))
+                inner = [readings(each) for each in parts if each is not node]
+                known[id(node)] = (sum if node["type"] == "union" else max)([1, *inner])
+            return known[id(node)]
+
+        unions = (each for each in self.tree.nodes if each["type"] == "union")
+        if any(any(e is n for e in self.tree.below(*children(n))) for n in unions):
+            return float("inf")  # Each level of a value multiplies them.
+        return readings(self.tree.root) * self._widest
+
+    @cached_property
+    def copies(self) -> int:
+        """How many errors may hold a copy of one map, even with `stopping_early`."""
+        return self._widest + _DEPTH_MAX * bool(self.tree.definitions)
+
+    @cached_property
+    def _widest(self) -> int:
+        return max(1, *(len(fields_in(each)) for each in self.tree.nodes))
+
+    # -- validators ---------------------------------------------------------------------
+
+    def validator(self, is_result: bool, *changes: Change) -> SchemaValidator:
+        """Return the validator of messages, with these changes to each node."""
+        key = is_result, changes
+        if key not in self._built:
+            is_own = not changes and "generator" not in self.kinds
+            if is_own and not (is_result and any(map(_writes_other_keys, self.tree.nodes))):
+                self._built[key] = self.adapter.validator
+            else:
+                # Only this private argument keeps Pydantic from using what each class has built.
+                schema = self.for_reading(is_result, *changes)
+                self._built[key] = SchemaValidator(schema, _use_prebuilt=False)
+        found: SchemaValidator = self._built[key]
+        return found
+
+    def for_reading(self, is_result: bool, *changes: Change) -> Any:
+        """Return the core schema of `validator`."""
+
+        def changed(node: Node, original: Node) -> Node:
+            if node["type"] == "generator":  # It would be validated only as it is used, and once.
+                node["type"] = "list"
+            if is_result:
+                node = self._read_written_keys(node, original)
+            for change in changes:
+                node = change(node, original)
+            return node
+
+        return self.tree.rewritten(changed)
+
+    def _read_written_keys(self, node: Node, original: Node) -> Node:
+        """Let a class read the keys that it writes, since a result has those of FastAPI."""
+        if _writes_other_keys(node) and node.get("custom_init"):  # It validates by itself.
+            fields = fields_in(node).items()
+            keys = {e.get("serialization_alias", n): read_path(n, e, node)[0] for n, e in fields}
+            return wrapping(lambda data, read: read(_with_keys(data, keys)), node)
+        if _writes_other_keys(node):
+            for name, field in fields_in(node).items():
+                key, path = field.get("serialization_alias", name), read_path(name, field, node)
+                field["validation_alias"] = [[key], path]
+            node["config"] = node.get("config", {}) | {"validate_by_alias": True}
+        if type(tag := node.get("discriminator")) in (str, list):
+            paths = [[tag]] if type(tag) is str else tag
+            member = self.tree.resolved(self.tree.members(original)[0])
+            if key := fields_in(member).get(paths[0][0], {}).get("serialization_alias"):
+                node["discriminator"] = [[key], *paths]
+        return node
+
+    def without_skipped(self, node: Node, original: Node) -> Node:
+        """Remove the `skipped` fields of a model; a change for `validator`."""
+        if node["type"] == "model" and (names := self.skipped.get(node["cls"])) and body_of(node):
+            body = body_of(node)
+            body["fields"] = {name: e for name, e in body["fields"].items() if name not in names}
+            node["config"] = node.get("config", {}) | {"extra_fields_behavior": "ignore"}
+        return node
+
+    def naming_first(self, node: Node, original: Node) -> Node:
+        """Do `stopping_early` more slowly, but keep the path and the text of the first error."""
+        if node["type"] == "union":  # A path would otherwise show the wrappers of its members.
+            labels = map(self.tree.label, self.tree.members(original))
+            node["choices"] = list(zip(self.tree.members(node), labels, strict=True))
+        return node if stopping_early(node, original) is node else wrapping(_first_error, node)
+
+    # -- serializers --------------------------------------------------------------------
+
+    def dumper(self, way: Way = Way.RESULT, *changes: Change) -> Callable[..., Plain]:
+        """Return what writes a value in JSON's types, and raises for a part of another type."""
+        if (way, changes) not in self._built:
+
+            def changed(node: Node, original: Node) -> Node:
+                node = self._for_writing(node, way)
+                for change in changes:
+                    node = change(node, original)
+                return node
+
+            made = SchemaSerializer(self.tree.rewritten(changed), _CONFIG, _use_prebuilt=False)
+            self._built[way, changes] = partial(
+                made.to_python,
+                mode="json",
+                by_alias=True,
+                exclude_unset=not (way.is_result or way is Way.AS_DICT),
+                round_trip=way not in (Way.RESULT, Way.FOR_PROXY),
+                warnings="error",
+            )
+        found: Callable[..., Plain] = self._built[way, changes]
+        return found
+
+    def _for_writing(self, node: Node, way: Way) -> Node:
+        untyped = _writing_with(partial(_untyped, Writing(True, way.is_result)))
+        function = node.get("serialization", {}).get("function")
+        if is_secret_writer(function):
+            node["serialization"] = _writing_with(masked if way.is_result else revealed)
+        elif function and not str(getattr(function, "__module__", "")).startswith("pydantic"):
+            if way is Way.BARE or (way is Way.PAIRED and not _has_validator(node)):
+                del node["serialization"]
+        elif function and node["type"] != "any" and not (way.is_result or way is Way.AS_DICT):
+            if node["serialization"].get("schema", {}).get("type") == "any":
+                del node["serialization"]  # `SerializeAsAny` would send the unset fields too.
+        if node["type"] == "generator":
+            node["type"] = "list"
+        elif node["type"] == "any":
+            node.setdefault("serialization", untyped)
+        elif node["type"] in CLASSES:
+            node["config"] = _CONFIG | node.get("config", {})
+            self._choose_fields(node, way, {"type": "any", "serialization": untyped})
+        return node
+
+    def _choose_fields(self, owner: Node, way: Way, untyped: Node) -> None:
+        """Decide which fields a class writes, and under which keys."""
+        body, record = body_of(owner), record_of(owner.get("cls"))
+        extra = owner.get("extra_behavior") or owner["config"].get("extra_fields_behavior")
+        if extra == "allow" and body.get("type") in ("model-fields", "typed-dict"):
+            body.setdefault("extras_schema", untyped)
+        if way is Way.FOR_PROXY and extra in ("allow", "forbid"):
+            body.pop("computed_fields", None)
+        for name, field in fields_in(owner).items():
+            inner = field["schema"]
+            is_unfit = inner.get("default", 0) is None and not self._takes_none(inner["schema"])
+            if is_unfit and way not in (Way.RESULT, Way.AS_DICT):  # as in `size: int = None`
+                field.setdefault("serialization_exclude_if", _is_none)
+            if way.is_result or way is Way.AS_DICT:
+                continue
+            field["serialization_alias"] = read_path(name, field, owner)[0]
+            if field.get("serialization_exclude_if") is not _is_none:
+                field.pop("serialization_exclude_if", None)
+            if inner["type"] != "default" or (record and record.fields[name].is_tag):
+                field.pop("serialization_exclude", None)
+
+    def _takes_none(self, node: Node) -> bool:
+        """Return False if a node is known to refuse None."""
+        while (node := self.tree.resolved(node))["type"] == "function-after":
+            node = node["schema"]
+        refusing = ("bool", "int", "float", "decimal", "str", "bytes", "uuid", "date", "datetime")
+        return node["type"] not in (*refusing, "enum", "list", "set", "dict", "tuple", *CLASSES)
 
 
-def schema_of(hint: Hint) -> Schema:
-    """Return the schema of a hint, which is kept if the hint has a hash."""
-    if isinstance(hint, type):
-        return _kept_schema(hint, "")
+class QuietSchemas(GenerateJsonSchema):
+    """Makes JSON Schemas without warnings about what they leave out."""
+
+    def emit_warning(self, kind: object, detail: str) -> None:
+        """Ignore a warning."""
+
+
+def stopping_early(node: Node, original: Node) -> Node:
+    """Let a node keep only one error, without its path; a change for `Schema.validator`."""
+    if node["type"] in _LISTS:
+        node["fail_fast"] = True
+    if node["type"] not in CLASSES and "ref" not in original:
+        return node
+    options = {"custom_error_type": "invalid", "custom_error_message": "it is invalid"}
+    return {"type": "custom-error", "schema": node, **options}
+
+
+def wrapping(function: Callable[[Value, Any], Value], node: Node) -> Node:
+    """Return a node that passes each value and the validator of another node to a function."""
+    return {
+        "type": "function-wrap",
+        "function": {"type": "no-info", "function": function},
+        "schema": node,
+    }
+
+
+def as_error(problem: str, path: str) -> PydanticCustomError:
+    """Return an error that a validator may raise, whose path `refusal` continues."""
+    return PydanticCustomError("within", "{text}", {"text": problem, "path": path})
+
+
+def _first_error(value: Plain, validate: Callable[[Plain], Value]) -> Value:
     try:
-        hash(hint)
-    except TypeError:
-        return Schema(hint)
-    return _kept_schema(hint, repr(hint))
+        return validate(value)
+    except pydantic.ValidationError as exc:
+        path, problem = refusal(exc).all_problems()[0]
+    raise as_error(problem, path)
 
 
-@lru_cache(maxsize=KEPT_MAX)
-def _kept_schema(hint: Hint, spelling: str) -> Schema:
-    """Make a schema. `A | B` equals `B | A` but is read otherwise, so the spelling counts too."""
-    return Schema(hint)
+def refusal(error: pydantic.ValidationError) -> RefusedError:
+    """Return an error of Pydantic with the path of each problem."""
+    count = error.error_count()
+    if count > _ERRORS_READ_MAX:
+        found = RefusedError(f"{count} values in it are wrong or missing")
+        found.is_cut = True
+        return found
+    listed = [
+        (path_of(e["loc"]) + (e["ctx"]["path"] if e["type"] == "within" else ""), e["msg"])
+        for e in error.errors(include_url=False, include_input=False)
+    ]
+    found = RefusedError(listed[0][1] + f" (and {count - 1} more)" * (count > 1), listed[0][0])
+    found.listed = listed
+    return found
 
 
-@lru_cache(maxsize=KEPT_MAX)
-def schema_of_field(record: Record, name: str) -> Schema | None:
-    """Return the schema of a field's annotation; None if it has none outside of its model."""
-    try:
-        return Schema(pydantic_fields(record.kind)[name].rebuild_annotation())
-    except TypeError, NameError, pydantic.PydanticUserError:
-        return None  # it needs the configuration of its model
+def _untyped(how: Writing, value: Value) -> Value:
+    return value if type(value) in JSON_SCALARS else without_wrappers(write_untyped(value, how))
 
 
-@lru_cache(maxsize=KEPT_MAX)
-def column_reader(record: Record, name: str) -> Callable[[str | bytes], list[Value]]:
-    """Return what validates a JSON array of values of one field. Raises as `Schema.of_field`."""
-    field: Any
-    config: Any
-    field, config = schema_of(record.kind).of_field(name)
-    column = field | {"schema": core_schema.list_schema(field["schema"])}
-    return SchemaValidator(column, config).validate_json
+def without_wrappers(written: Value) -> Value:
+    """Return what `write_untyped` has made without any `Written`, which Pydantic does not know."""
+    if type(written) is dict and not JSON_SCALARS.issuperset(map(type, written.values())):
+        return {key: without_wrappers(each) for key, each in written.items()}
+    if type(written) in (list, tuple) and not JSON_SCALARS.issuperset(map(type, written)):
+        return list(map(without_wrappers, written))
+    return unwrapped(written)
 
 
-def failed_field(value: Value, error: Exception) -> UnfitError:
-    """Return an error of Pydantic's serializer with its path, which Pydantic does not report."""
-    if "Circular reference" in str(error):  # the search for the path would not end
-        return unsendable(error)
-    reason = BINARY_BYTES if isinstance(error, UnicodeDecodeError) else error
-    return unsendable(reason).within(*_failing_path(value))
+def _tag_fields(kind: type, names: set[str]) -> set[tuple[str, Value]]:
+    """Return the name and the value of each tag of a class."""
+    fields = record.fields.values() if (record := record_of(kind)) else ()
+    return {
+        (e.name, literals_of(e.hint) if e.is_tag else kind)
+        for e in fields
+        if e.is_tag or e.name in names
+    }
 
 
-def _failing_path(value: Value) -> list[object]:
-    """Return the path to the first field that cannot be dumped, by dumping each field alone."""
-    if (record := record_of(type(value))) and record.is_pydantic:
-        for name in (*record.fields, *record.computed_fields):
-            try:
-                schema_of(record.kind).dump(value, include={name}, round_trip=False)
-            except Exception:  # noqa: BLE001 - a computed field may raise anything
-                return [name, *_failing_path(getattr(value, "__dict__", {}).get(name))]
-    elif isinstance(value, Mapping | list | tuple):
-        for key, each in value.items() if isinstance(value, Mapping) else enumerate(value):
-            if path := _failing_path(each):
-                return [key, *path]
-    return []
+def _writing_with(function: Callable[[Value], Value]) -> Node:
+    return {"type": "function-plain", "function": function}
 
 
-def dump_scalar(value: Value, bytes_mode: Any = "utf8") -> Plain:
-    """Return a value such as a date or a URL in JSON's types; raise ValueError if it is unknown."""
-    try:
-        return to_jsonable_python(value, bytes_mode=bytes_mode)
-    except ValueError as unknown:
-        # Pydantic knows some classes only as annotations.
-        if isinstance(value, Collection) and not hasattr(value, "__get_pydantic_core_schema__"):
-            raise
-        try:
-            return schema_of(type(value)).dump(value)
-        except TypeError, NameError, pydantic.PydanticUserError:
-            raise unknown from None
+def _with_keys(data: Plain, keys: dict[str, str]) -> Plain:
+    return {keys.get(key, key): each for key, each in data.items()} if type(data) is dict else data
+
+
+def _is_none(value: Value) -> bool:
+    return value is None
+
+
+def _writes_other_keys(node: Node) -> bool:
+    fields = fields_in(node).items() if node["type"] in CLASSES else ()
+    return any([e.get("serialization_alias", n)] != read_path(n, e, node) for n, e in fields)
+
+
+def _has_validator(node: Node) -> bool:
+    while node["type"] not in VALIDATORS and "schema" in node and "fields" not in node:
+        node = node["schema"]
+    return node["type"] in VALIDATORS
+
+
+def _sees_other_fields(node: Node) -> bool:
+    function = node.get("function")
+    has_info = isinstance(function, dict) and function["type"] == "with-info"
+    return has_info or bool(node.get("default_factory_takes_data"))
+
+
+def _is_simple_validator(node: Node) -> bool:
+    is_plain = node["type"] == "function-after" and "serialization" not in node
+    return is_plain and not _sees_other_fields(node)
