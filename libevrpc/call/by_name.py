@@ -62,9 +62,9 @@ def encode_objects(
         positional = [arguments.pop(str(index)) for index in range(len(positional))]
         reason = {TYPED_KEY: str(plain)} if isinstance(plain, NeedsTypesError) else {}
         typed = encode_typed(positional, arguments | reason, content_type)
-        plain = typed if is_written else plain
+    body = typed if is_written or isinstance(plain, NeedsTypesError) else plain
     table = _table(tuple(hints.items())) if hints else ""
-    return WithDefaults(plain, table) if table else plain
+    return WithDefaults(body, table) if table else body
 
 
 def _written(key: str, value: Value, hint: Hint, content_type: int) -> Written:

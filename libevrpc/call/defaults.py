@@ -27,7 +27,7 @@ from libevrpc.encoding.typed.problems import UnfitError, at
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of, records_among
 
 TABLE_CHARACTERS_MAX = 24_000
-"""For about 4,000 defaults. One digest stands for a longer table, and then all must agree."""
+"""For about 2,500 defaults. One digest stands for a longer table, and then all must agree."""
 _PAIRS_MAX = 20_000
 """Of classes that one comparison visits. The table comes from the caller."""
 _DIGITS = 4
@@ -103,7 +103,7 @@ class Defaults:
             return True
 
     def check(self, table: str, arguments: Mapping[str, Value]) -> None:
-        """Raise UnfitError if a field that was not sent has got another default than its caller's."""
+        """Raise UnfitError if an unset field has got another default than its caller's."""
         suspects, leading = self._suspects(table)
         if suspects:
             for name, value in arguments.items():
@@ -200,8 +200,9 @@ def _check(value: Value, suspects: _Suspects, leading: Set[Record]) -> None:
             is_unset = part is field.default if given is None else name not in given
             if is_unset and digests != {_digest_of(part, field)}:
                 raise UnfitError(_DIFFERS).within(name)
+        is_generic = getattr(record.kind, "__parameters__", ())
         for each in _entries_of(record):
-            if not leading.isdisjoint(each.classes) or getattr(record.kind, "__parameters__", ()):
+            if is_generic or not leading.isdisjoint(each.classes):
                 at(each.name, _check, held(value, each.name, None), suspects, leading)
     elif isinstance(value, (Mapping, *COLLECTIONS)):
         for key, each in value.items() if isinstance(value, Mapping) else enumerate(value):
@@ -218,7 +219,7 @@ def _digest_of(default: Value, field: Field) -> str:
             return spelled(value.get_secret_value() if is_secret(value) else value.value)
         if record := record_of(type(value)):
             # The table has the unset fields of an annotated model, so that one may be added.
-            given = getattr(value, "model_fields_set", set())
+            given = getattr(value, "model_fields_set", ())
             skipped = _remade(record).keys() - given if record in listed else set()
             names = (n for n, e in record.fields.items() if not (e.stays_local or n in skipped))
             return spelled({name: held(value, name, None) for name in names})
@@ -227,7 +228,8 @@ def _digest_of(default: Value, field: Field) -> str:
             return str(sorted(parts) if isinstance(value, Mapping | Set) else list(parts))
         if type(value) in (float, Decimal) and math.isfinite(value) and value == int(value):
             return str(int(value))
-        is_plain = type(value) in JSON_SCALARS or type(value).__str__ is object.__str__
+        kind: Any = type(value)
+        is_plain = kind in JSON_SCALARS or kind.__str__ is object.__str__
         return _ADDRESS.sub("", repr(value if is_plain else str(value)))
 
     return _NONE if default is None else _digest(spelled(default))

@@ -316,7 +316,7 @@ def format_text(message: Any, content_type: int, rules: JsonRules = _USUAL_RULES
         if content_type in _JSON_TYPES:
             proto_names = content_type == ContentType.JSON and not rules.camel_case
             text: str = json_format.MessageToJson(
-                message, indent=None, preserving_proto_field_name=proto_names
+                message, indent=None, preserving_proto_field_name=proto_names, ensure_ascii=False
             )
             return text.encode()
         if content_type == ContentType.PROTO_TEXT:

@@ -7,6 +7,7 @@ from collections import Counter, deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, time
+from decimal import Decimal
 from enum import Enum
 from types import NoneType
 from typing import get_args, get_type_hints
@@ -124,6 +125,8 @@ class Judge:
             return state(got) in (state(sent), state(sent.value))  # an unvalidated default
         if type(sent) is type(got) is datetime and sent.tzinfo and got.tzinfo:
             return sent.utcoffset().seconds % 60 and sent.astimezone(UTC) == got
+        if type(sent) is type(got) is Decimal and sent.is_zero():  # Its sign may go.
+            return got.is_zero()
         if not self.is_result:
             return "union" in permits and isinstance(sent, Enum) and sent == got
         if isinstance(sent, SECRETS) and isinstance(got, type(sent)):
@@ -132,9 +135,8 @@ class Judge:
             except UsageError:
                 return True
         if {"serializer", "union"} <= permits and type(sent) is type(got) is bytes:
-            return (
-                True  # Pydantic has let another member's serializer write it, and that is stable.
-            )
+            # Pydantic has let another member's serializer write it, and that is stable.
+            return True
         if "serializer" in permits and type(sent) is type(got):
             written = {float: lambda v: round(v, 1), str: str.upper}.get(type(sent))
             return written and state(written(sent)) == state(got)

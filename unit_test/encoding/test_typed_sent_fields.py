@@ -300,11 +300,20 @@ def test_a_value_that_the_receiver_could_not_make_again_is_sent_and_counts_as_se
     assert (found.x, found.model_fields_set) == ("client", {"x"})
 
 
+@BOTH
+def test_a_field_that_a_subclass_excludes_stays_unset(kind):
+    base = one(str, "")
+    private = pydantic.create_model("Private", __base__=base, x=(str, Field("", exclude=True)))
+    found = passed(base, private(x="a"), kind)
+    assert (found.x, found.model_fields_set) == ("", set())
+
+
 def test_the_server_checks_what_the_factories_within_a_default_model_have_made():
     tenant = ["client"]
     inner = one(str, Field(default_factory=lambda: tenant[0]))
     outer = one(inner, Field(default_factory=inner))
-    assert not passed(outer, value := outer()).model_fields_set
+    value = outer()
+    assert not passed(outer, value).model_fields_set
     tenant[0] = "server"
     with differing("it.x"):
         passed(outer, value)

@@ -136,10 +136,8 @@ def test_a_model_arrives_with_its_set_fields(shop, served):
     assert served.client.call("Shop.order", order)["size"] == 2
     for found in seen.pop(), seen.pop():
         assert found == order
-        assert found.model_fields_set == order.model_fields_set | {"id"}  # It is from a factory.
-        assert [each.model_fields_set for each in found.lines] == [
-            e.model_fields_set for e in lines
-        ]
+        assert found.model_fields_set == order.model_fields_set | {"created"}  # from a factory
+        assert [e.model_fields_set for e in found.lines] == [e.model_fields_set for e in lines]
 
 
 def test_secrets_travel_only_in_arguments_and_excluded_fields_never(shop):

@@ -83,7 +83,7 @@ types.EllipsisType => ...
 type[int] => int ; bool
 Callable[[], int] ; ImportString => int
 InstanceOf[Inner] ; SerializeAsAny[Inner] ; SkipValidation[Inner] => Inner() ; Inner(n=3)
-AnyUrl ; HttpUrl => {hint}('http://a.example') ; {hint}('https://u:p@ü.example:443/a b?c#d')
+AnyUrl ; HttpUrl => {hint}('http://example.com') ; {hint}('https://u:p@ü.example:443/a b?c#d')
 PostgresDsn => PostgresDsn('postgres://u:p@a.example:1,b.example:2/c')
 pathlib.Path => pathlib.Path('a/../é') ; pathlib.Path('')
 ipaddress.IPv6Address => ipaddress.IPv6Address('::1') ; ipaddress.IPv6Address('fe80::1%a')

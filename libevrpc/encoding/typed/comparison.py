@@ -9,6 +9,8 @@ import enum
 from collections import deque
 from collections.abc import Container, Mapping, Sequence, Set
 from datetime import date, datetime
+from functools import partial
+from typing import Any
 
 from msgspec import UNSET
 
@@ -38,8 +40,8 @@ _SEQUENCES = (list, tuple, deque)
 _SENT_ALIKE = (
     "both are sent alike; give each class a Literal tag, or set a field that only this one has"
 )
-_CHANGED = "the value would arrive changed; let validators, __post_init__ and serializers"
-_CHANGED += " leave their own results as they are, or "
+_CHANGED = "the value would arrive changed"
+_REMEDY = "let validators, __post_init__ and serializers leave their own results as they are"
 _NOT_IN_INIT = "a field with init=False would not arrive; let the constructor take it"
 _OTHER_STATE = "the field would not stay set or unset; give it a key of its own"
 NOWHERE = place_of()
@@ -96,9 +98,8 @@ class Comparison:
             return
         if place.is_any and kind in (dict, list) and _is_equal(sent, got):
             return
-        if seen is _Seen.NOTHING and any(
-            is_validator(e) and not is_serializer(e) for e in place.marks
-        ):
+        validators = (e for e in place.marks if is_validator(e) and not is_serializer(e))
+        if seen is _Seen.NOTHING and any(validators):
             seen = _Seen.NO_CLASS
         try:
             if is_secret(sent) and is_secret(got):
@@ -131,9 +132,11 @@ class Comparison:
     def _of_unlike(self, sent: Value, got: Value, place: Place, seen: _Seen) -> None:
         """Compare two values of different classes."""
         is_declared = place.declares(sent)
-        has_enum = isinstance(sent, enum.Enum) != isinstance(got, enum.Enum)
-        if has_enum and sent == got and not (self._how.is_result and place.has_alternatives):
-            return None
+        if isinstance(sent, enum.Enum) != isinstance(got, enum.Enum) and sent == got:
+            # Only a result can name which member of a union it is.
+            must_stay = self._how.is_result if place.has_alternatives else is_declared
+            if not must_stay:
+                return None
         record = record_of(type(got))
         if isinstance(sent, Mapping) and record and seen is not _Seen.ALL:
             # Where the union has dicts too, only one that has yet to be validated is not meant so.
@@ -157,9 +160,11 @@ class Comparison:
     def _of_alike(self, sent: Value, got: Value, place: Place, seen: _Seen) -> None:
         """Compare two values of one class."""
         if conversion := conversion_for(got) if type(got) not in SCALARS else None:
-            if _is_equal(sent, got) is None or type(got).__eq__ is object.__eq__:
+            if _is_equal(sent, got) is None or _compares_identity(type(got)):
                 forms = conversion.encoded(sent), conversion.encoded(got)
                 return self._compare(*forms, NOWHERE, _Seen.ALL)
+            if not self._are_scalars_equal(sent, got) and seen is not _Seen.NO_CLASS:
+                raise UnfitError(f"{_CHANGED}; let the decode of register_type restore all of it")
         elif record := record_of(type(got)):
             return self._of_objects(sent, got, place.records.get(type(got), record), seen)
         elif isinstance(got, _SEQUENCES):
@@ -174,10 +179,8 @@ class Comparison:
         return None
 
     def _of_secrets(self, sent: Value, got: Value, seen: _Seen) -> None:
-        is_masked = self._how.is_result and (
-            hasattr(got, "_is_masked") or got.get_secret_value() in MASKS
-        )
-        if not is_masked:
+        is_masked = hasattr(got, "is_masked") or got.get_secret_value() in MASKS
+        if not (is_masked and self._how.is_result):
             self._compare(sent.get_secret_value(), got.get_secret_value(), NOWHERE, seen)
 
     def _are_scalars_equal(self, one: Value, other: Value) -> bool:
@@ -190,7 +193,7 @@ class Comparison:
             return True
         if kind in (float, complex):
             return self._allows_rounding and rounding.are_numbers_close(one, other)
-        return kind.__eq__ is object.__eq__ and not isinstance(one, enum.Enum)  # it cannot tell
+        return _compares_identity(kind) and not isinstance(one, enum.Enum)  # it cannot tell
 
     def _of_objects(self, sent: Value, got: Value, record: Record, seen: _Seen) -> None:
         # The constructor of a plain class has not run the validators in its annotations.
@@ -208,17 +211,14 @@ class Comparison:
                 self._compare(one, other, place, seen)
             except UnfitError as exc:
                 error = exc if field.is_in_init or self._how.is_result else UnfitError(_NOT_IN_INIT)
-                has_own = field.serializers or record.has_model_serializer
-                is_declared = self._may_round(error) and (
-                    has_own or "json_encoders" in record.config
-                )
-                if not (is_declared and _is_stable(record.kind, sent, got, record, field)):
-                    raise error if record.is_root_model else error.within(field.name) from None
+                has_own = record.has_model_serializer or "json_encoders" in record.config
+                is_declared = self._may_round(error) and (has_own or field.serializers)
+                name = "" if record.is_root_model else field.name
+                if not (is_declared and _is_stable(record.kind, sent, got, name)):
+                    raise error.within(name) from None
         if self._sees_unset and is_model(record.kind) and not record.is_root_model:
             for name in (sent.model_fields_set ^ got.model_fields_set) & record.fields.keys():
-                is_sent = (
-                    held(sent, name, None) is not None and repr(held(sent, name, None)) != "MISSING"
-                )
+                is_sent = repr(held(sent, name, None)) not in ("None", "MISSING")
                 if name not in skipped and is_sent and not record.fields[name].is_excluded:
                     raise UnfitError(_OTHER_STATE).within(name)
         if record.is_pydantic and record.config.get("extra") == "allow" and "" not in skipped:
@@ -291,7 +291,7 @@ class Comparison:
         """Refuse another value, unless only the receiver validates it."""
         if seen is not _Seen.NO_CLASS:
             remedy = "exclude the field" if self._how.is_result else "pass a dict for the object"
-            raise UnfitError(_CHANGED + remedy)
+            raise UnfitError(f"{_CHANGED}; {_REMEDY}, or {remedy}")
 
 
 def _is_converted(sent: Value, got: Value, place: Place, is_validated: bool) -> bool:
@@ -318,22 +318,23 @@ def _is_form(written: Value, got: Plain) -> bool:
         written = [*keys[: len(written)], *written.values()]
         got = [*keys[-len(got) :], *got.values()] if got else []
     if type(written) in (list, tuple):
-        return type(got) is list and len(got) == len(written) and all(map(_is_form, written, got))
+        is_as_long = type(got) is list and len(got) == len(written)
+        return is_as_long and all(map(_is_form, written, got, strict=True))
     if type(written) in JSON_SCALARS:
         return type(got) is type(written) and (written == got or written != written)
     return type(written) is not dict and isinstance(got, (str, dict, *BYTES))  # such as a date
 
 
-def _is_stable(
-    hint: Value, sent: Value, got: Value, record: Record | None = None, field: Field | None = None
-) -> bool:
+def _is_stable(hint: Value, sent: Value, got: Value, field: str = "") -> bool:
     """Return True if two values, or one field of them, are serialised alike."""
-    from libevrpc.encoding.typed.models.adapter import adapter_of
+    from libevrpc.encoding.typed.models.schemas import schema_of
 
-    is_whole = field is None or record is None or record.is_root_model
-    dump = adapter_of(hint).schema.dumper()
-    include = None if is_whole else {field.name}  # type: ignore[union-attr]
-    return bool(dump(sent, include=include) == dump(got, include=include))
+    dump = partial(schema_of(hint).dumper(), include={field} if field else None)
+    return bool(dump(sent) == dump(got))
+
+
+def _compares_identity(kind: Any) -> bool:
+    return kind.__eq__ is object.__eq__
 
 
 def _is_equal(one: Value, other: Value) -> bool | None:

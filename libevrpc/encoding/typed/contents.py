@@ -53,7 +53,8 @@ def is_iterator(value: object) -> bool:
 
 def put(data: Plain, path: KeyPath, value: Plain) -> None:
     """Store a value in a map, at a key or at the end of an `AliasPath`."""
-    key, *rest = path
+    key: Plain = path[0]
+    rest = path[1:]
     if isinstance(key, int):  # a list grows until it has the index, which may be negative
         length = max(key + 1, -key)
         data += [None] * (length - len(data))
@@ -63,4 +64,4 @@ def put(data: Plain, path: KeyPath, value: Plain) -> None:
     kind = list if isinstance(rest[0], int) else dict
     if not isinstance(data[key] if isinstance(data, list) else data.get(key), kind):
         data[key] = kind()
-    put(data[key], tuple(rest), value)
+    put(data[key], rest, value)

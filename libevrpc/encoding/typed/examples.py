@@ -1,6 +1,6 @@
 """Makes the example request of a method: from declared examples, else from defaults and limits.
 
-It runs at the start of a server, so it builds no schema, and calls no validator of the program.
+It calls no validator of the program, since any reader of a description makes it run.
 """
 
 import base64

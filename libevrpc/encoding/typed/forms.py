@@ -168,7 +168,8 @@ class Form:
             if how.is_result:
                 raise unfit_for(exc) from exc
             return written  # The server refuses it too, and lists all invalid fields.
-        is_known = self.is_native and not how.is_result  # Then `got` holds all of its message.
+        # Then `got` holds all of its message, and equal messages have equal keys.
+        is_known = self.is_native and not (how.is_result or how.is_json)
         if not (is_known and self.are_ready([got]) and to_bytes(got, how.is_json) == message):
             Comparison(how).compare(value, got, place_of(self.hint))
         return written

@@ -110,7 +110,7 @@ def _without_repeats(pairs: list[tuple[Plain, Plain]]) -> dict[Plain, Plain]:
 
 @lru_cache(maxsize=KEPT_MAX)
 def _with_sent_types(place: Place) -> Place:
-    """Return a place that also allows the types as which its registered classes and root models are sent."""
+    """Add to a place the types as which its registered classes and root models are sent."""
     sent_as = [each.sent_as for kind in place.classes if (each := conversion_of(kind))]
     roots = (each for each in place.records.values() if each.is_root_model)
     sent_as += (inner.hints[0] for each in roots for _, inner in places_in(each))

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
 from types import GenericAlias, NoneType
-from typing import Annotated, Any, ForwardRef, Literal, TypeVar, get_args, get_origin
+from typing import Annotated, Any, ForwardRef, Literal, TypeVar, get_args, get_origin, is_protocol
 
 from msgspec import NODEFAULT
 
@@ -100,7 +100,7 @@ class Place:
 
     @cached_property
     def _bases(self) -> tuple[type, ...]:
-        kinds = (e for e in self.classes - {Any, object} if not getattr(e, "_is_protocol", False))
+        kinds = (e for e in self.classes - {Any, object} if not is_protocol(e))
         return tuple(dict if e in self.records and self.records[e].is_dict else e for e in kinds)
 
     def record_for(self, kind: type) -> Record | None:
@@ -142,7 +142,7 @@ class Place:
         return place_of(*(key for key, _ in self._mappings))
 
     @cached_property
-    def _mappings(self) -> list[tuple[Hint, Hint]]:
+    def _mappings(self) -> list[tuple[Hint, ...]]:
         """The hints of the keys and of the values of each member that is a mapping."""
         maps = (each for each in self.members if is_container(each, Mapping))
         return [(*get_args(each), Any, Any)[:2] for each in maps] + [(Any, Any)] * self.is_any
@@ -150,7 +150,7 @@ class Place:
     @cached_property
     def _in_maps(self) -> dict[object, Place]:
         records = records_among(self.members)
-        own = [
+        own: list[tuple[object, Hint]] = [
             (key, place.hints[0])
             for record in records
             for field, place in places_in(record)

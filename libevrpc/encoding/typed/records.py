@@ -253,7 +253,7 @@ class Record:
         """Return True if a Struct with `omit_defaults` leaves this value of a field out."""
         if not self.omits_defaults or self.is_array:
             return False
-        is_empty = field.starts_empty and type(value) is field.factory and not value
+        is_empty = field.starts_empty and type(value) is type(field.make_default()) and not value
         return value is field.default or is_empty
 
     def make(self, values: dict[str, Value]) -> Value:
@@ -351,7 +351,7 @@ class Record:
             factory = None if each.default_factory is dataclasses.MISSING else each.default_factory
             required = default is NODEFAULT and factory is None
             hint = _unqualified(hints[each.name])
-            options = {"is_compared": each.compare, "is_in_init": each.init}
+            options: Config = {"is_compared": each.compare, "is_in_init": each.init}
             yield Field(each.name, each.name, hint, required, default, factory, **options)
 
     def _tuple_fields(self) -> Iterator[Field]:

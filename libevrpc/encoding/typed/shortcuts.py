@@ -16,6 +16,7 @@ from libevrpc.encoding.typed.writing import WRITE_ERRORS, pack
 
 ERRORS = (*WRITE_ERRORS, AssertionError, RecursionError)
 type Step = Callable[[Value], Plain]
+type Writer = Callable[[Value], bytes]
 
 
 def is_packed(form: Form) -> bool:
@@ -31,25 +32,21 @@ def _is_direct(form: Form) -> bool:
     """Return True if a form does nothing to values that have exactly their annotated classes."""
     forms = forms_in(form)
     needs_writing = any(isinstance(each, RecordForm) and each.needs_writing for each in forms)
-    return (
-        all(e.is_native and e.is_lossless for e in forms) and is_packed(form) and not needs_writing
-    )
+    is_plain = all(each.is_native and each.is_lossless for each in forms)
+    return is_plain and is_packed(form) and not needs_writing
 
 
 def _is_lossless_model(form: Form) -> bool:
     return type(form) is PydanticForm and is_model(form.hint) and not form.adapter.schema.unsafe
 
 
-def argument_writer(form: Form) -> Step | None:
+def argument_writer(form: Form) -> Writer | None:
     """Return what writes the message of an argument; None if there is no shortcut."""
     if type(form) is not ParametersForm:
         step = _step(form)
         return step and (lambda value: pack(step(value)))
-    named = [
-        (name, _step(e))
-        for name, e in form.by_name.items()
-        if not (e.is_always_ready and _is_direct(e))
-    ]
+    unready = {n: e for n, e in form.by_name.items() if not (e.is_always_ready and _is_direct(e))}
+    named = [(name, _step(each)) for name, each in unready.items()]
     steps = [(name, step) for name, step in named if step]
 
     def write(arguments: dict[str, Value]) -> bytes:
@@ -79,7 +76,7 @@ def _step(form: Form) -> Step | None:
     return checked if _is_direct(form) else None
 
 
-def result_writer(form: Form, for_proxy: bool) -> Step | None:
+def result_writer(form: Form, for_proxy: bool) -> Writer | None:
     """Return what validates a result and writes its message; None if there is no shortcut."""
     if isinstance(form, PydanticForm) and _is_lossless_model(form):
         dump = form.adapter.shortcut(for_proxy)
@@ -110,15 +107,10 @@ def model_reader(form: Form, is_result: bool, size: int, bytes_max: int) -> Deco
     for each in parts:
         if isinstance(each, PydanticForm) and _is_lossless_model(each):
             schema = each.adapter.schema
-            if schema.reads_objects and schema.may_list_errors(size, bytes_max):
-                validators[each.hint] = schema.validator(is_result).validate_python
-    if not all(
-        is_model(each.hint) and each.hint in validators
-        if type(each) is PydanticForm
-        else _is_direct(each)
-        for each in parts
-    ):
-        return None
-    return msgspec.msgpack.Decoder(
-        form.hint, dec_hook=lambda kind, data: validators[kind](data)
-    ).decode
+            if not (schema.reads_objects and schema.may_list_errors(size, bytes_max)):
+                return None
+            validators[each.hint] = schema.validator(is_result).validate_python
+        elif not _is_direct(each):
+            return None
+    decoder = msgspec.msgpack.Decoder(form.hint, dec_hook=lambda kind, data: validators[kind](data))
+    return decoder.decode

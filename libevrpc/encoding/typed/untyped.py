@@ -2,7 +2,7 @@
 
 import enum
 import re
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable
 from functools import lru_cache
 from itertools import chain
 from uuid import UUID
@@ -16,7 +16,6 @@ from libevrpc.encoding.typed.other_types import (
     TIMES,
     Plain,
     Value,
-    has_pydantic,
     have_whole_minutes,
     in_whole_minutes,
     is_array_value,
@@ -27,7 +26,7 @@ from libevrpc.encoding.typed.other_types import (
 from libevrpc.encoding.typed.own_types import REGISTERED, conversion_for
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
 from libevrpc.encoding.typed.records import KEPT_MAX, Record, record_of
-from libevrpc.encoding.typed.writing import Writing, Written, to_builtins, unwrapped
+from libevrpc.encoding.typed.writing import Writing, Written, unwrapped
 
 _AS_THEY_ARE = SCALARS - TIMES
 _CONTAINERS = frozenset({dict, list, tuple})
@@ -37,6 +36,9 @@ _LEVELS_SCANNED_MAX = 8
 """A deeper value may contain itself, which `write_untyped` then finds out."""
 _SAFE_KEY_TYPES: tuple[set[type], ...] = (set(), {str}, {int})
 """Keys of one of these types alone are sent as they are, and no two of them become equal."""
+CLASS_WRITERS: list[Callable[[Value, Writing], Written | None]] = []
+"""The functions that write objects by their classes. They call this module for each `Any` in a
+class, so it cannot import them, and codec.py adds them here."""
 
 
 def kinds_in_data(values: list[Value]) -> set[type] | None:
@@ -155,44 +157,26 @@ def _outer_layer(value: Value, how: Writing) -> Value:
         return value
     if is_secret(value) and not how.is_result:
         return write_untyped(value.get_secret_value(), how)
-    record = record_of(kind)
-    # Under `Any`, a dataclass of Pydantic is sent like other dataclasses.
-    if record and (is_model(kind) or (record.is_pydantic and how.by_name)):
-        from libevrpc.encoding.typed.models import arguments, results
+    if record := record_of(kind):
+        return _by_class(value, how) or fields_of(value, record)
+    try:
+        return simplified(value)
+    except UnfitError:
+        if written := _by_class(value, how):
+            return written
+        raise
 
-        if how.is_result:
-            return results.writer_of(kind).write(value, Writing(how.is_json, is_result=True))
-        return arguments.write_by_class(value, record, how)
-    if record and how.by_name:  # Its receiver probably has the same class.
-        from libevrpc.encoding.typed.builder import form_if_any
 
-        if form := form_if_any(kind):
-            return Written(to_builtins(form.checked(value, how), how.is_json))
-    return fields_of(value, record) if record else _simplest(value)
+def _by_class(value: Value, how: Writing) -> Written | None:
+    return next(filter(None, (write(value, how) for write in CLASS_WRITERS)), None)
 
 
 def fields_of(value: Value, record: Record) -> Plain:
     """Return the fields of an object. msgspec would miss those that only its class holds."""
     found = record.tag_map()
+    has_no_aliases = record.is_pydantic and not is_model(record.kind)
     for each in record.fields.values():
         part = held(value, each.name, msgspec.UNSET)
         if not (part is msgspec.UNSET or each.stays_local or record.omits(each, part)):
-            found[each.name if record.is_pydantic and not is_model(record.kind) else each.key] = (
-                part
-            )
+            found[each.name if has_no_aliases else each.key] = part
     return tuple(found.values()) if record.is_array else found
-
-
-def _simplest(value: Value) -> Value:
-    """Return an object of any other class as a built-in one."""
-    try:
-        return simplified(value)
-    except UnfitError:
-        # It may be a scalar that only Pydantic knows, such as an IP address.
-        if isinstance(value, Iterator | type) or not has_pydantic():
-            raise
-        from libevrpc.encoding.typed.models.arguments import write_scalar
-
-        if (written := write_scalar(value)) is None:
-            raise
-        return written

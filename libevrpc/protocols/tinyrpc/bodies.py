@@ -375,10 +375,11 @@ class _JsonWriter:
     def body(self, value: Any, hint: Any = None) -> Sized:
         del hint
         try:
-            made = json.dumps(value, separators=(",", ":"), allow_nan=False, default=to_plain_json)
+            options: Any = {"separators": (",", ":"), "allow_nan": False, "ensure_ascii": False}
+            made = json.dumps(value, default=to_plain_json, **options)
         except (TypeError, ValueError, RecursionError) as exc:
             raise ProtocolError(f"value cannot be sent: {exc}") from None
-        return made.encode() + b"\n"
+        return made.encode(errors="backslashreplace") + b"\n"  # JSON's escape for a surrogate
 
     def empty(self) -> Sized:
         return b"{}\n"

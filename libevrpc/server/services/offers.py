@@ -19,13 +19,16 @@ class ObjectOffer:
     """A service without a .proto; only a typed one has a `contract`. Immutable once served.
 
     Attributes:
+        outline: its name, and the names and signatures of its methods.
+        describe: returns the outline with types and examples, which are made at the first call.
         interface: returns the field of that name of its description. The first call takes a while.
             It takes the names of the methods to include, and `reveals`: whether it has the
             defaults of the implementation too, for a comparison of sources.
     """
 
-    description: ServiceDescription
+    outline: ServiceDescription
     contract: Contract | None = None
+    describe: Callable[[], ServiceDescription] | None = None
     interface: Callable[..., str] | None = None
 
     @classmethod
@@ -35,7 +38,7 @@ class ObjectOffer:
 
     def add_method(self, name: str, signature: str, streams: Streams) -> MethodDescription:
         """Add a method and return its description. `signature` leaves the controller out."""
-        return self.description.methods.add(
+        return self.outline.methods.add(
             name=name,
             signature=signature,
             streams_requests=streams[0],
@@ -43,14 +46,19 @@ class ObjectOffer:
         )
 
     @property
+    def description(self) -> ServiceDescription:
+        """All that its callers may read about it, except the `interface`."""
+        return self.describe() if self.describe else self.outline
+
+    @property
     def name(self) -> str:
         """The name of the service."""
-        return self.description.name
+        return self.outline.name
 
     @property
     def methods_by_name(self) -> dict[str, MethodDescription]:
         """Its methods, as a `ServiceDescriptor` has them."""
-        return {each.name: each for each in self.description.methods}
+        return {each.name: each for each in self.outline.methods}
 
 
 Offer = ServiceDescriptor | ObjectOffer

@@ -47,7 +47,7 @@ def _reduced_object(offer: ObjectOffer, methods: frozenset[str]) -> ObjectOffer:
     del description.types[:]
     description.types.extend(offer.description.types[index] for index in indexes)
     interface = offer.interface and partial(offer.interface, methods)
-    return replace(offer, description=description, interface=interface)
+    return replace(offer, outline=description, describe=None, interface=interface)
 
 
 @lru_cache(maxsize=64)

@@ -5,7 +5,6 @@ its own type, such as `dict`, and its unions then choose by the name that this p
 """
 
 import contextlib
-import os
 from collections import Counter
 from collections.abc import Sequence
 from functools import cached_property
@@ -20,7 +19,8 @@ from libevrpc.encoding.typed.models.schemas import Schema, Way
 from libevrpc.encoding.typed.other_types import Plain, Value
 from libevrpc.encoding.typed.writing import Name, Writing, Written
 
-_PLACEHOLDER = os.urandom(8).hex()
+_PLACEHOLDER = f"\0{hash(__name__):x}\0"
+"""Begins a text that no value has. Python salts the hash anew in each process."""
 _AS_RESULT = Comparison(Writing(True, is_result=True))
 
 
@@ -129,16 +129,11 @@ class Members:
 
     def _choices(self, union: Node) -> list[tuple[str, str, Node]]:
         """Return the name, a reference and the node of each member."""
-        members = list(map(self._schema.tree.resolved, self._schema.tree.members(union)))
-        counts = Counter(labels := [self._schema.tree.label(each) for each in members])
-        return [
-            (
-                self._schema.tree.label(each, True) if counts[label] > 1 else label,
-                f"{id(union)} {index}",
-                each,
-            )
-            for index, (label, each) in enumerate(zip(labels, members, strict=True))
-        ]
+        tree = self._schema.tree
+        members = list(map(tree.resolved, tree.members(union)))
+        counts = Counter(map(tree.label, members))
+        names = [tree.label(each, is_long=counts[tree.label(each)] > 1) for each in members]
+        return [(names[n], f"{id(union)} {n}", each) for n, each in enumerate(members)]
 
     def _naming(self, node: Node, original: Node) -> Node:
         """Let a similar union write a placeholder, since Pydantic would drop a part's class."""
@@ -160,10 +155,10 @@ class Members:
         return node | {"serialization": hook}
 
     def _arrives(self, value: Value, named: Plain) -> bool:
+        if not isinstance(named, _Named):
+            return False
         try:
-            return isinstance(named, _Named) and _AS_RESULT.are_equal(
-                value, self._validate(named), NOWHERE
-            )
+            return _AS_RESULT.are_equal(value, self._validate(named), NOWHERE)
         except Exception:  # noqa: BLE001 - a validator may raise anything for another member
             return False
 
@@ -175,14 +170,10 @@ class Members:
             if id(original) not in self._schema.similar:
                 return node
             named = {}
-            for (name, reference, _), member in zip(
-                self._choices(original), self._schema.tree.members(node), strict=True
-            ):
-                members[reference] = core_schema.no_info_before_validator_function(
-                    _bare,
-                    member,
-                    ref=reference,  # type: ignore[arg-type]
-                )
+            pairs = zip(self._choices(original), self._schema.tree.members(node), strict=True)
+            for (name, reference, _), member in pairs:
+                reader = core_schema.no_info_before_validator_function(_bare, member)
+                members[reference] = {**reader, "ref": reference}
                 named[name] = core_schema.definition_reference_schema(reference)
             node["choices"] = list(named.values())
             text = "the server has sent a class that this union lacks; upgrade the client"

@@ -98,22 +98,16 @@ class Tree:
         """Return the members of a union with or without tags."""
         choices = union["choices"]
         choices = choices.values() if isinstance(choices, dict) else choices
-        return [
-            each[0] if type(each) is tuple else each for each in choices if type(each) is not str
-        ]
+        return [e[0] if type(e) is tuple else e for e in choices if type(e) is not str]
 
     def label(self, node: Node, is_long: bool = False) -> str:
         """Return a name for a member that stays the same if it gets a constraint or a validator."""
-        if (
-            "cls" in node or "schema_ref" in node
-        ):  # A reference has a module, a name and an address.
+        if "cls" in node or "schema_ref" in node:
+            # A reference has a module, a name and an address.
             full = node.get("schema_ref") or node.get("ref") or node["cls"].__name__
             return re.sub(r":\d+" if is_long else r":\d+|[^\[\],]*\.", "", str(full))
-        inner = [
-            self.label(each, is_long)
-            for each in children(node)
-            if each is not node.get("serialization")
-        ]
+        parts = (each for each in children(node) if each is not node.get("serialization"))
+        inner = [self.label(each, is_long) for each in parts]
         if node["type"] in VALIDATORS and inner:
             return inner[0]
         return f"{node['type']}[{', '.join(inner)}]" if inner else str(node["type"])
@@ -126,9 +120,7 @@ class Tree:
                 return type(part)(map(copied, part))
             if not _is_node(part):
                 return {k: copied(e) for k, e in part.items()} if type(part) is dict else part
-            node = {
-                key: each if key in _NOT_SCHEMAS else copied(each) for key, each in part.items()
-            }
+            node = {k: e if k in _NOT_SCHEMAS else copied(e) for k, e in part.items()}
             reference = {"ref": node.pop("ref")} if "ref" in node else {}
             return change(node, part) | reference  # Other nodes then refer to a new wrapper.
 
@@ -174,9 +166,9 @@ def tags_of(owner: Node) -> dict[str, tuple[Any]]:
     for name, field in fields_in(owner).items():
         inner = field["schema"].get("schema") if "default" in field["schema"] else field["schema"]
         is_plain = field.get("serialization_alias") == field.get("validation_alias")
-        if is_plain and not field.get("serialization_exclude") and inner["type"] == "literal":
-            if len(inner["expected"]) == 1:
-                tags[f"{name} {read_path(name, field, owner)}"] = tuple(inner["expected"])
+        is_single = inner["type"] == "literal" and len(inner["expected"]) == 1
+        if is_plain and is_single and not field.get("serialization_exclude"):
+            tags[f"{name} {read_path(name, field, owner)}"] = tuple(inner["expected"])
     return tags
 
 
@@ -198,7 +190,7 @@ def read_path(name: str, field: Node, owner: Node) -> list[Any]:
     """Return where a receiver looks for a field, preferring a simple key."""
     config = owner.get("config", {})
     alias = field.get("validation_alias", name) if config.get("validate_by_alias", True) else name
-    paths = [[alias]] if type(alias) is str else alias if type(alias[0]) is list else [alias]
+    paths: Any = [[alias]] if type(alias) is str else alias if type(alias[0]) is list else [alias]
     shortest: list[Any] = min(paths + [[name]] * bool(config.get("validate_by_name")), key=len)
     return shortest
 

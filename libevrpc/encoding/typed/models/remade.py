@@ -2,7 +2,7 @@
 
 import contextlib
 from collections import OrderedDict, deque
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 from pydantic_core import SchemaValidator, core_schema
@@ -43,10 +43,8 @@ def _default_of(record: Record, field: Field) -> Default | None:
         value = field.make_default()
         return None if _holds_varying(value) else Default(value)
     with contextlib.suppress(Exception):  # A validator may need the other fields.
-        value, again = (
-            _sample(record, field) if is_validated else field.make_default() for _ in "12"
-        )
-        if is_unchanged(value, again):
+        make = partial(_sample, record, field) if is_validated else field.make_default
+        if is_unchanged(value := make(), make()):
             return Default(value, not (is_validated or _holds_varying(value)))
     return None
 
@@ -81,11 +79,9 @@ def is_unchanged(value: Value, default: Value) -> bool:
     if kind is dict:
         return list(value) == list(default) and is_unchanged([*value.values()], [*default.values()])
     if kind in (list, tuple):
-        return len(value) == len(default) and all(map(is_unchanged, value, default))
+        return len(value) == len(default) and all(map(is_unchanged, value, default, strict=True))
     if record := record_of(kind):
         names = [name for name, each in record.fields.items() if not each.stays_local]
         names += ("__pydantic_fields_set__", "__pydantic_extra__")
-        return all(
-            is_unchanged(held(value, each, None), held(default, each, None)) for each in names
-        )
+        return all(is_unchanged(held(value, n, None), held(default, n, None)) for n in names)
     return (value == default) is True and repr(value) == repr(default)

@@ -26,7 +26,7 @@ from libevrpc.encoding.typed.models.nodes import (
 from libevrpc.encoding.typed.models.secrets import is_secret_writer, masked, revealed
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value
 from libevrpc.encoding.typed.problems import RefusedError, path_of
-from libevrpc.encoding.typed.records import literals_of, record_of
+from libevrpc.encoding.typed.records import kept_by_hint, literals_of, record_of
 from libevrpc.encoding.typed.untyped import write_untyped
 from libevrpc.encoding.typed.writing import Writing, unwrapped
 
@@ -124,7 +124,7 @@ class Schema:
         found: dict[type, set[str]] = {}
         for union in (each for each in self.tree.nodes if "choices" in each):
             classes = [each for member in self.tree.members(union) for each in self._outer(member)]
-            named = union.get("discriminator")
+            named: Any = union.get("discriminator")
             names = {path[0] for path in named} if type(named) is list else {named}
             fields = {kind: _tag_fields(kind, names) for kind in classes}
             common = set.intersection(*fields.values()) if len(fields) > 1 else set()
@@ -241,7 +241,7 @@ class Schema:
                 field["validation_alias"] = [[key], path]
             node["config"] = node.get("config", {}) | {"validate_by_alias": True}
         if type(tag := node.get("discriminator")) in (str, list):
-            paths = [[tag]] if type(tag) is str else tag
+            paths: Any = [[tag]] if type(tag) is str else tag
             member = self.tree.resolved(self.tree.members(original)[0])
             if key := fields_in(member).get(paths[0][0], {}).get("serialization_alias"):
                 node["discriminator"] = [[key], *paths]
@@ -295,8 +295,9 @@ class Schema:
             if way is Way.BARE or (way is Way.PAIRED and not _has_validator(node)):
                 del node["serialization"]
         elif function and node["type"] != "any" and not (way.is_result or way is Way.AS_DICT):
-            if node["serialization"].get("schema", {}).get("type") == "any":
-                del node["serialization"]  # `SerializeAsAny` would send the unset fields too.
+            written_as = node["serialization"].get("schema", {})
+            if written_as.get("type") == "any":  # `SerializeAsAny` would send the unset fields too.
+                del node["serialization"]
         if node["type"] == "generator":
             node["type"] = "list"
         elif node["type"] == "any":
@@ -333,6 +334,9 @@ class Schema:
             node = node["schema"]
         refusing = ("bool", "int", "float", "decimal", "str", "bytes", "uuid", "date", "datetime")
         return node["type"] not in (*refusing, "enum", "list", "set", "dict", "tuple", *CLASSES)
+
+
+schema_of: Callable[[Hint], Schema] = kept_by_hint(Schema)
 
 
 class QuietSchemas(GenerateJsonSchema):
