@@ -13,6 +13,7 @@ from libevrpc.call.contract import Contract, contract_of
 from libevrpc.call.interface.changes import compare
 from libevrpc.call.interface.describing import describe_contract
 from libevrpc.call.interface.findings import Verdict
+from libevrpc.encoding.protobufs import WithTypes
 from libevrpc.encoding.typed.codec import JSON, MSGPACK
 from unit_test.call.interface.drawn import (
     Shape,
@@ -39,9 +40,11 @@ def carried(
 ) -> Any:
     own, other = sender.methods[method], receiver.methods[method]
     if method == "give":
-        return other.result.decode(own.result.encode_checked(value, content_type), content_type)
+        reply = own.result.encode_checked(value, WithTypes(content_type, other.result.wishes))
+        return other.result.decode(reply, content_type)
     request = own.encode_request(((), {"value": value}), content_type)
-    return other.decode_request(request, content_type)[1]["value"]
+    with_table = WithTypes(content_type, f":{own.defaults.table}")
+    return other.decode_request(request, with_table)[1]["value"]
 
 
 def lost_value(
