@@ -120,11 +120,42 @@ CASES = {
         order("Struct, omit_defaults=True", "count: int = <<1 ~ 2>>", "order.count"),
     ),
     "change the default of a model": Case(
+        *(BREAKS, "Order.count", "fails", "fails"),
+        order("BaseModel", "count: int = <<1 ~ 2>>", "order.count"),
+    ),
+    "change the default of a model's excluded field": Case(
         *(BREAKS, "Order.count", "differs", "differs"),
-        order("BaseModel", "count: int = <<1 ~ 2>>", "order.model_dump(exclude_unset=True)"),
+        order("BaseModel", "count: int = Field(<<1 ~ 2>>, exclude=True)", "order.count"),
+    ),
+    "replace a factory that the server repeats with a default": Case(
+        *(UNKNOWN, "Order.count", "fails", "fails"),
+        order("BaseModel", "count: int = <<Field(default_factory=int) ~ 2>>", "order.count"),
+    ),
+    "replace a factory that the server repeats with another": Case(
+        *(UNKNOWN, "Order.count", "fails", "works"),
+        order(
+            "BaseModel", "count: int = Field(default_factory=<<int ~ lambda: 2>>)", "order.count"
+        ),
+    ),
+    "change a factory whose values are sent": Case(
+        *(FINE, None, "works", "works"),
+        order("BaseModel", "count: int = Field(default_factory=lambda: <<1 ~ 2>>)", "order.count"),
+    ),
+    "add a field with a default to a model": Case(
+        *(SERVERS_FIRST, "Order.gift", "works", "differs"),
+        order(
+            "BaseModel",
+            "count: int = 1<< ~ ; gift: bool = False>>",
+            "order.model_dump(exclude_unset=True)",
+            "<< ~ gift=True>>",
+        ),
+    ),
+    "take a field out of the constructor": Case(
+        *(UNKNOWN, "Order.count", "differs", "works"),
+        order("", "count: int = field(default=0<< ~ , init=False>>)", "order.count", "<<1 ~ >>"),
     ),
     "change the default of a model that is passed as a dict": Case(
-        *(BREAKS, "Order.count", "differs", "differs"),
+        *(BREAKS, "Order.count", "fails", "fails"),
         order("BaseModel", "count: int = <<1 ~ 2>>", "order.count", make="dict"),
     ),
     "give a field of a dataclass a default": Case(
@@ -391,6 +422,14 @@ def test_the_verdict_fits_the_calls(run: Any, case: Case) -> None:
     if outcomes[0] == "works":
         allowed = {UNKNOWN, FINE if outcomes[1] == "works" else SERVERS_FIRST}
     assert case.verdict in allowed
+
+
+def test_the_remedy_for_a_changed_default_of_a_model_works(run: Any) -> None:
+    old, new = modules_of(order("BaseModel", "count: int = <<1 ~ 2>>", "order.count", "count=1"))
+    with testing.serve(old["Shop"]()) as before, testing.serve(new["Shop"]()) as after:
+        assert outcome_of(old, before, after) == outcome_of(new, after, before) == "works"
+        answer = run("breaking", after.address, "--against", before.address)
+    assert "first let all clients set the field" in answer.out
 
 
 def test_an_old_client_that_writes_an_object_back_resets_a_new_field(run: Any) -> None:

@@ -23,6 +23,7 @@ from libevrpc.call.interface.defaults import concealed, constant
 from libevrpc.call.interface.format import (
     FACTORY,
     HIDDEN,
+    ONLY_IN_RESULTS,
     UNREADABLE,
     UNSTATED,
     Class,
@@ -302,11 +303,9 @@ class _Types:
         for field in record.fields.values():
             # The form of a union's member has no part for its tag.
             found = self._of_form(parts[field]) if field in parts else self.of(field.hint)
+            found = with_rules(found, {}, [ONLY_IN_RESULTS] * (not field.is_in_init))
             fields.append(_field(record, field, found, field in form.unfit_defaults))
-        extra: Any = "forbid" if record.forbids_unknown else "ignore"
-        limits = {}
-        if record.extra is not NODEFAULT:
-            extra, limits = "allow", {"extra fields": shown(record.extra)}
+        extra, limits = _extra_of(record, {})
         return Class(tuple(fields), record.is_array, extra, limits, _code_of(record))
 
     def _class_of_hints(self, record: Record, config: Config) -> Class:
@@ -326,12 +325,20 @@ class _Types:
             hint = hint_or(getattr(computed.wrapped_property, "fget", None), "return", Any)
             found = self._of_hint(hint, config)
             fields.append(Field(name, found, alias=_alias(name, computed.alias), role="computed"))
-        extra: Any = "forbid" if record.is_array else config.get("extra") or "ignore"
-        limits = options_for("class", config)
-        if extra == "allow" and (hint := hint_or(record.kind, "__pydantic_extra__", None)):
-            limits["extra fields"] = shown(hint).removesuffix(" | None")
+        extra, limits = _extra_of(record, config)
         is_opaque = _hides_its_form(record, config)
         return Class(tuple(fields), record.is_array, extra, limits, _code_of(record), is_opaque)
+
+
+def _extra_of(record: Record, config: Config) -> tuple[Any, dict[str, Any]]:
+    """Return what a class does with unknown fields, and its limits."""
+    limits = options_for("class", config)
+    if record.is_dict and record.extra is not NODEFAULT:
+        return "allow", limits | {"extra fields": shown(record.extra)}
+    extra = "forbid" if record.forbids_unknown else config.get("extra") or "ignore"
+    if extra == "allow" and (hint := hint_or(record.kind, "__pydantic_extra__", None)):
+        limits["extra fields"] = shown(hint).removesuffix(" | None")
+    return extra, limits
 
 
 def _field(record: Record, field: records.Field, found: Type, has_unfit_default: bool) -> Field:
@@ -346,8 +353,7 @@ def _field(record: Record, field: records.Field, found: Type, has_unfit_default:
     is_omitted = record.omits_defaults and not field.may_vary
     if is_omitted or default is UNSET or has_unfit_default or field.exclude_if:
         left_out_of = _BOTH
-    elif field.is_excluded or (is_model(record.kind) and not field.may_vary):
-        # A proxy leaves out a model's default, and the call fails if the server has another.
+    elif field.is_excluded or (is_model(record.kind) and _is_remade(record, field)):
         left_out_of = ("requests",)
     reads = tuple(".".join(map(str, path)) for path in field.read_paths)
     return Field(
@@ -360,6 +366,13 @@ def _field(record: Record, field: records.Field, found: Type, has_unfit_default:
         () if field.required else left_out_of,
         "excluded" if field.is_excluded else "",
     )
+
+
+def _is_remade(record: Record, field: records.Field) -> bool:
+    """Return True if a proxy may leave a model's unset field to the server's default."""
+    from libevrpc.encoding.typed.models.remade import defaults_of  # loads Pydantic
+
+    return not field.may_vary or defaults_of(record).get(field.name) is not None
 
 
 def _value_of_alias(hint: Hint) -> Hint:

@@ -11,7 +11,16 @@ from msgspec import UNSET
 
 from libevrpc.call.interface.defaults import are_equal
 from libevrpc.call.interface.findings import Finding, Problem, Verdict
-from libevrpc.call.interface.format import FACTORY, UNSTATED, Class, Field, Position, Service, Type
+from libevrpc.call.interface.format import (
+    FACTORY,
+    ONLY_IN_RESULTS,
+    UNSTATED,
+    Class,
+    Field,
+    Position,
+    Service,
+    Type,
+)
 from libevrpc.call.interface.limits import effective, keeps_to
 from libevrpc.call.interface.unions import partner_of
 from libevrpc.call.interface.versions import (
@@ -170,8 +179,8 @@ class Flow:
     def _sent_tags(self, member: Type, is_in_union: bool) -> dict[str, set[str]]:
         own = {}
         for key, field in sent_fields(plain_class(self._sender, member), self._position).items():
-            # A dict in place of a model has a tag with a default only if a union needs that tag.
-            if self._position not in field.left_out_of or (is_in_union and _is_added_tag(field)):
+            is_needed = is_in_union and _is_tag(field) and _is_compared(field)  # even if unset
+            if is_needed or self._position not in field.left_out_of:
                 own[key] = _texts_of(self._sender, field)
         return own
 
@@ -259,8 +268,10 @@ class Flow:
         limits = effective(sent.limits), effective(read.limits)
         if not keeps_to(*limits):
             self._report(Problem.OTHER_LIMITS, where, *map(_limits, limits))
-        if sent.code != read.code:
-            texts = (", ".join(each.code) or "no code" for each in (sent, read))
+        idle = {ONLY_IN_RESULTS} if self._position == "results" else set()
+        codes = [[name for name in each.code if name not in idle] for each in (sent, read)]
+        if codes[0] != codes[1]:
+            texts = (", ".join(each) or "no code" for each in codes)
             self._report(Problem.OTHER_CODE, where, *texts)
 
     def _compare_values(self, sent: Type, read: Type, where: Where) -> None:
@@ -338,23 +349,30 @@ class Flow:
             is_moved |= any(each.name == field.name for each in written.values())
             if own.name and field.name and own.name != field.name and is_moved:
                 self._report(Problem.SWAPPED, at, own.name, field.name)
-            self._compare_defaults(own, field, at)
+            self._compare_defaults(own, field, at, is_parameter=not where.field)
             self._compare(own.type, field.type, at)
         self._report_unshared(ignored, unfilled, read, where)
         if self._position == "results" and self._clients_are_old:
             self._compare_computed(written, read, where)
 
-    def _compare_defaults(self, sent: Field, read: Field, where: Where) -> None:
+    def _compare_defaults(self, sent: Field, read: Field, where: Where, is_parameter: bool) -> None:
         if without_type(sent) == without_type(read):
             return
         is_equal = are_equal(sent.default, read.default)
         texts = _default(sent), _default(read)
         if self._position in sent.left_out_of:
+            # A new version that sends the field has another factory. An old one need not, since
+            # descriptions that 0.5.0 has saved leave out no field with a factory.
+            if sent.default == FACTORY and self._clients_are_old and not read.left_out_of:
+                is_equal = False
             if read.required:
                 self._report(Problem.MISSING_FIELD, where)
             elif not is_equal:
-                is_unknown = any(each.default in (FACTORY, UNSTATED) for each in (sent, read))
-                problem = Problem.UNSTATED_DEFAULT if is_unknown else Problem.OTHER_DEFAULT
+                problem = Problem.OTHER_DEFAULT
+                if any(each.default in (FACTORY, UNSTATED) for each in (sent, read)):
+                    problem = Problem.UNSTATED_DEFAULT
+                elif _is_compared(sent) and not is_parameter:
+                    problem = Problem.REFUSED_DEFAULT
                 self._report(problem, where, *texts)
         elif self._position == "requests" and self._clients_are_old and not sent.required:
             if read.required:
@@ -424,8 +442,9 @@ def _is_tag(field: Field) -> bool:
     return len(values) == 1 and (field.required or field.default == values[0])
 
 
-def _is_added_tag(field: Field) -> bool:
-    return _is_tag(field) and field.left_out_of == ("requests",) and not field.role
+def _is_compared(field: Field) -> bool:
+    """Return True for a model's field whose default a server compares with that of a proxy."""
+    return field.left_out_of == ("requests",) and not field.role
 
 
 def _texts_of(service: Service, field: Field) -> set[str]:

@@ -19,6 +19,8 @@ UNSTATED: Final = "<...>"
 """In place of a default that a factory makes, and of the `...` that a declaration may have."""
 HIDDEN: Final = "<hidden>"
 """In place of a value that may be a secret. It equals any value, so its changes go unnoticed."""
+ONLY_IN_RESULTS: Final = "field(init=False)"
+"""The `code` of a field outside of Pydantic's parts that a caller cannot set."""
 FIELDS_KEY: Final = "<fields>"
 """The only key of a default that is an object of a class. It holds the fields by their names."""
 UNREADABLE: Final = "unreadable"
@@ -63,7 +65,7 @@ class Field(_Part, frozen=True):
         alias: the key under which a result has it; empty: its name.
         reads: the keys under which it is read, if they differ from that one.
         default: in JSON's types; UNSET if it has none, although it may not be required.
-        left_out_of: where a sender leaves it out if it has its default.
+        left_out_of: where a sender leaves it out if it has its default, or in a model if unset.
         role: a computed field is only in results, and an excluded one is never in them.
     """
 

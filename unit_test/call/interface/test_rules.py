@@ -4,11 +4,12 @@ import json
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from libevrpc.call.contract import contract_of
 from libevrpc.call.interface.changes import compare
 from libevrpc.call.interface.defaults import are_equal, constant
-from libevrpc.call.interface.format import Service, read_interface
+from libevrpc.call.interface.format import Class, Service, read_interface
 from libevrpc.server.services.typed_services import offer_of_class
 from unit_test.support.versions import modules_of
 
@@ -26,6 +27,8 @@ class Version:
     def __repr__(self): return f'Version({self.text})'
 libevrpc.register_type(Version, sent_as=str, encode=lambda each: each.text, decode=Version)
 """
+KEYS = "from typing_extensions import TypedDict as Keys\n"
+AROUND = "\nclass M(BaseModel): inner: T"
 TO_OTHER = "_missing_ = classmethod(lambda cls, _: cls.OTHER)"
 
 
@@ -70,6 +73,13 @@ TYPES = [
     ("SB", "T", "class T(TypedDict): x: <<int ~ NotRequired[int]>>"),
     ("BB", "T", "class T(TypedDict): <<force ~ forced>>: NotRequired[Literal[True]]"),
     ("??", "<<T ~ dict[str, int]>>", "class T(TypedDict): x: int"),
+    ("SB", "T", f"{KEYS}class T(Keys, closed=True): x: int<< ~ ; y: NotRequired[int]>>"),
+    ("SB", "M", f"{KEYS}class T(Keys, closed=True): x: int<< ~ ; y: NotRequired[int]>>{AROUND}"),
+    ("??", "T", f"{KEYS}class T(Keys, extra_items=<<int ~ str>>): x: int"),
+    ("??", "M", f"{KEYS}class T(Keys, extra_items=<<int ~ str>>): x: int{AROUND}"),
+    ("BB", "T", "@dataclass\nclass T[V = <<int ~ str>>]: x: V"),
+    ("BB", "M", f"type T[V = <<int ~ str>>] = list[V]{AROUND}"),
+    ("?-", "T", "@dataclass\nclass T: x: int = field(default=0<< ~ , init=False>>)"),
     ("?-", "T", "@dataclass\nclass T: x: int<< = 0 ~ >>"),
     ("BS", "T", "@dataclass\nclass T: x: int = <<None ~ 1>>"),
     ("??", "T", "@dataclass\nclass T:\n    x: int\n    << ~ def __post_init__(self): pass>>"),
@@ -233,8 +243,22 @@ def test_a_changed_default_of_a_model_in_an_argument_breaks() -> None:
             def pay(self, money: Money) -> None: ...
     """)
     assert finding.verdict.value == "breaks"
-    assert "old clients may leave out their default" in finding.problem
-    assert "then counts as set" in finding.remedy
+    assert (finding.field, finding.problem[-17:]) == ("Money.currency", "s call then fails")
+    assert finding.remedy.startswith("first let all clients set the field")
+
+
+def test_a_description_of_0_5_0_equals_one_that_leaves_out_the_value_of_a_factory() -> None:
+    module, _ = modules_of("""
+        class Options(BaseModel): size: int = Field(default_factory=int)
+        @service
+        class Shop:
+            def take(self, options: Options) -> None: ...
+    """)
+    new = interface_of(module["Shop"])
+    [field] = new.classes["Options"].fields
+    assert field.left_out_of == ("requests",)
+    old = replace(new, classes={"Options": Class((replace(field, left_out_of=()),))})
+    assert compare([old], [new]) == []
 
 
 def test_a_type_that_only_pydantic_finds_never_passes() -> None:
