@@ -222,7 +222,7 @@ def _digest_of(default: Value, field: Field) -> str:
             given = getattr(value, "model_fields_set", ())
             skipped = _remade(record).keys() - given if record in listed else set()
             names = (n for n, e in record.fields.items() if not (e.stays_local or n in skipped))
-            return spelled({name: held(value, name, None) for name in names})
+            return spelled({record.fields[n].read_path: held(value, n, None) for n in names})
         if isinstance(value, (Mapping, *COLLECTIONS)):
             parts = map(spelled, value.items() if isinstance(value, Mapping) else value)
             return str(sorted(parts) if isinstance(value, Mapping | Set) else list(parts))

@@ -128,8 +128,9 @@ def bound_to(variables: Iterable[Any], given: Sequence[Any]) -> dict[Any, Any]:
     """Return the type of each type variable: the given one, or else its default (PEP 696)."""
     variables = tuple(variables)
     types = dict(zip(variables, given, strict=False))
-    for each in variables[len(given) :]:
-        if isinstance(each, TypeVar) and each.has_default():
+    for each in variables:  # `Range[date]` gets the default `A` of its `B` as it is written.
+        has_default = isinstance(each, TypeVar) and each.has_default()
+        if has_default and types.get(each, each.__default__) is each.__default__:
             types[each] = substituted(each.__default__, types)
     return types
 

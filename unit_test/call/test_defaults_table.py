@@ -152,6 +152,19 @@ def test_defaults_are_compared_by_their_values(hint, own, same, other):
         crossed(model, one(hint, other), model())
 
 
+def test_a_dataclass_within_a_default_is_compared_as_a_whole():
+    longer = dataclasses.make_dataclass("Point", [("x", int), ("y", int, 0)], frozen=True)
+    own = one(Point, Point(1))
+    with pytest.raises(RpcError, match="default differs"):
+        crossed(own, one(longer, longer(1)), own())
+
+
+def test_a_field_that_is_renamed_within_a_default_but_keeps_its_key_fails_no_call():
+    old, new = (create_model("Limit", **{name: (int, Field(1, alias="n"))}) for name in "ab")
+    own = one(old, old(n=3))
+    assert crossed(own, one(new, new(n=3)), own()).x.b == 3
+
+
 def test_the_text_names_the_path_through_classes_and_containers():
     def version(default):
         inner = one(int, default)

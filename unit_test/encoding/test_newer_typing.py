@@ -12,6 +12,7 @@ from datetime import date
 from decimal import Decimal
 from typing import Annotated, NamedTuple, NotRequired
 
+import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel
@@ -154,7 +155,16 @@ class Range[A = Decimal, B = A]:
 
 
 @dataclass
+class Narrow(Range):
+    pass
+
+
+@dataclass
 class Held[T = Money]:
+    it: T
+
+
+class Packed[T = Decimal](msgspec.Struct):
     it: T
 
 
@@ -176,6 +186,7 @@ type Table[K, V = date] = dict[K, V]
 GENERICS = {
     "dataclass": (Range, Range(PRICE, PRICE)),
     "one of two": (Pair[Decimal], Pair(PRICE, DAY)),
+    "inherited": (Narrow, Narrow(PRICE, PRICE)),
     "replaced": (Held[date], Held(DAY)),
     "a model as the default": (Held, Held(MONEY)),
     "NamedTuple": (Row, Row(PRICE)),
@@ -189,6 +200,15 @@ GENERICS = {
 @pytest.mark.parametrize(("hint", "value"), GENERICS.values(), ids=GENERICS)
 def test_a_type_parameter_that_is_left_out_has_its_default(hint, value):
     check_round_trips(hint, value)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [(Packed, Packed(PRICE)), (Range[date], Range(DAY, DAY))],
+    ids=["Struct", "another parameter"],
+)
+def test_a_default_that_pydantic_cannot_follow_holds_outside_of_models(hint, value):
+    check_round_trips(hint, value, [each for each in PLACES if each != "model"])
 
 
 # -- frozendict (PEP 814) -----------------------------------------------------------------------

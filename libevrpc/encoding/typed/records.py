@@ -185,7 +185,7 @@ class Record:
         self.has_newer_hints = bool(
             getattr(kind, "__readonly_keys__", ())
             or (self.is_dict and self.forbids_unknown)
-            or (hint is kind and _arguments_of(hint))
+            or any(map(_arguments_of, kind.__mro__))
         )
         self.fields: dict[str, Field] = {}
         for field in self._fields():
@@ -331,9 +331,10 @@ class Record:
             self.unreadable = str(exc)
             names = zip(self.kind.__struct_fields__, self.kind.__struct_encode_fields__)  # noqa: B905
             fields = tuple(msgspec.structs.FieldInfo(name, key, Any) for name, key in names)
+        declared = self._hints([each.name for each in fields]) if self.has_newer_hints else {}
         for each in fields:
             factory = None if each.default_factory is NODEFAULT else each.default_factory
-            hint = _unqualified(each.type)
+            hint = _unqualified(declared.get(each.name, each.type))
             yield Field(each.name, each.encode_name, hint, each.required, each.default, factory)
 
     def _dict_fields(self) -> Iterator[Field]:
