@@ -218,8 +218,8 @@ class Comparison:
                     raise error.within(name) from None
         if self._sees_unset and is_model(record.kind) and not record.is_root_model:
             for name in (sent.model_fields_set ^ got.model_fields_set) & record.fields.keys():
-                is_sent = repr(held(sent, name, None)) not in ("None", "MISSING")
-                if name not in skipped and is_sent and not record.fields[name].is_excluded:
+                is_left_out = name in skipped or record.fields[name].is_excluded
+                if not (is_left_out or repr(held(sent, name, None)) in ("None", "MISSING")):
                     raise UnfitError(_OTHER_STATE).within(name)
         if record.is_pydantic and record.config.get("extra") == "allow" and "" not in skipped:
             extras = [getattr(each, "__pydantic_extra__", None) or {} for each in (sent, got)]

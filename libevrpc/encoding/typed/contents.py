@@ -6,6 +6,7 @@ from typing import Final
 
 from libevrpc.encoding.typed.other_types import SCALARS, Plain, Value
 from libevrpc.encoding.typed.records import KeyPath, record_of
+from libevrpc.native import accelerated
 
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 """The built-in classes that are sent as arrays."""
@@ -16,6 +17,13 @@ def held(value: Value, name: str, otherwise: object) -> Value:
     if hasattr(value, "__pydantic_fields_set__") and name in value.__dict__:
         return value.__dict__[name]
     return getattr(value, name, otherwise)
+
+
+@accelerated
+def are_whole(values: list[Value], kind: type, names: tuple[str, ...]) -> bool:
+    """Return True if objects have exactly this class, and these names in their own `__dict__`."""
+    is_exact = {kind}.issuperset(map(type, values))
+    return is_exact and all(name in each.__dict__ for name in names for each in values)
 
 
 def objects_in(value: Value) -> Iterator[Value]:

@@ -17,6 +17,7 @@ from msgspec.structs import astuple
 
 from libevrpc.encoding.hints import Hint, bare, shown
 from libevrpc.encoding.typed.comparison import Comparison
+from libevrpc.encoding.typed.contents import are_whole
 from libevrpc.encoding.typed.definitions import own_doc
 from libevrpc.encoding.typed.forms import Form, WireTypes, forms_in
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, Value, has_items, is_model
@@ -159,12 +160,9 @@ class RecordForm(Form):
             return False  # objects that refer to each other would multiply at each level
         if type(values[0]) is dict:
             return {dict}.issuperset(map(type, values)) and self._are_dicts_ready(values)
-        kind = self.record.kind
         try:
-            for name in self.held_by_class or [None]:
-                for each in values:  # This loop is quicker than `map` with its calls.
-                    if type(each) is not kind or (name and name not in each.__dict__):
-                        return False
+            if not are_whole(values, self.record.kind, tuple(self.held_by_class)):
+                return False
             for field, form in self._unready_fields:
                 if not form.are_ready(list(map(attrgetter(field.name), values))):
                     return False

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from libevrpc.encoding.typed.contents import are_whole
 from libevrpc.encoding.typed.forms import Decode, Form, PydanticForm, WireTypes, forms_in
 from libevrpc.encoding.typed.other_types import BYTES, TIMES, Plain, Value, is_array, is_model
 from libevrpc.encoding.typed.record_form import ParametersForm, RecordForm
@@ -63,13 +64,11 @@ def _step(form: Form) -> Step | None:
     """Return what prepares one argument for the encoder."""
     if isinstance(form, PydanticForm) and _is_lossless_model(form):
         return form.adapter.shortcut(None)
-    kind = form.record.kind if isinstance(form, RecordForm) and form.is_flat else None
-    names = form.held_by_class.keys() if isinstance(form, RecordForm) else None
+    flat = form if isinstance(form, RecordForm) and form.is_flat else None
+    kind, names = (flat.record.kind, tuple(flat.held_by_class)) if flat else (None, ())
 
     def checked(value: Value) -> Value:
-        if type(value) is kind and (not names or names <= value.__dict__.keys()):
-            return value
-        if form.are_ready([value]):
+        if (kind and are_whole([value], kind, names)) or form.are_ready([value]):
             return value
         raise TypeError
 
