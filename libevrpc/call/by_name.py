@@ -56,7 +56,7 @@ def encode_objects(
         if held and (hint := _declared_hint(key, methods, set(map(type, held)))):
             hints[key], is_written = hint, True
             arguments[key] = _written(key, value, hint, content_type)
-        elif any(is_model(type(e)) and len(e.model_fields_set) < len(vars(e)) for e in held):
+        elif any(is_model(type(e)) and vars(e).keys() - e.model_fields_set for e in held):
             hints[key] = union_of(dict.fromkeys(_outermost_classes(value)))
     if is_typed or is_written:  # This also checks each `__post_init__`.
         positional = [arguments.pop(str(index)) for index in range(len(positional))]

@@ -21,20 +21,22 @@ from typing import Any, NamedTuple
 
 from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.contents import COLLECTIONS, held
-from libevrpc.encoding.typed.other_types import JSON_SCALARS, Value, is_model, is_secret
+from libevrpc.encoding.typed.definitions import is_secret
+from libevrpc.encoding.typed.other_types import JSON_SCALARS, Value, is_model
 from libevrpc.encoding.typed.places import hints_in, records_in
 from libevrpc.encoding.typed.problems import UnfitError, at
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of, records_among
 
 TABLE_CHARACTERS_MAX = 24_000
 """For about 2,500 defaults. One digest stands for a longer table, and then all must agree."""
-_PAIRS_MAX = 20_000
-"""Of classes that one comparison visits. The table comes from the caller."""
+_STEPS_MAX = 200_000
+"""Of fields and pairs of classes that one comparison visits. The table comes from the caller."""
 _DIGITS = 4
 _NONE, _WHOLE, _BY_NAME = "-", "#", "by name"
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _DIFFERS = (
-    "this field is not set, and the server's default differs from the caller's; set the field"
+    "this field is not set, and the server's default differs from the caller's; set the field,"
+    " or use a default_factory for a value that varies"
 )
 _NOT_A_MODEL = "the server takes no model here, so unset fields would be lost; pass model_dump()"
 
@@ -48,6 +50,13 @@ class _Entry(NamedTuple):
     name: str
     keys: list[str]
     classes: list[Record]
+
+
+class _Line(NamedTuple):
+    """A class of the caller: the digest of its name, and each field's default and inner lines."""
+
+    name: str
+    fields: dict[str, tuple[str, list[int]]]
 
 
 class Defaults:
@@ -75,11 +84,16 @@ class Defaults:
         ]
 
     @cached_property
-    def table(self) -> str:
-        """What a caller sends; empty if it leaves out no field."""
+    def _indexes(self) -> dict[Record, int]:
+        """The line of each class that has defaults, or leads to such a class."""
         every = dict.fromkeys(records_among(hints_in(*self._hints.values())))
         needed = _leading_to({each for each in every if _digests_of(each)}, every)
-        indexes = {each: n for n, each in enumerate((e for e in every if e in needed), 1)}
+        return {each: n for n, each in enumerate((e for e in every if e in needed), 1)}
+
+    @cached_property
+    def table(self) -> str:
+        """What a caller sends; empty if it leaves out no field."""
+        indexes = self._indexes
 
         def line(name: str, entries: list[_Entry], digests: Mapping[str, str]) -> str:
             fields = []
@@ -129,26 +143,43 @@ class Defaults:
 
     def _pairs(self, table: str) -> Iterator[tuple[Record, str, str]]:
         """Yield each field that both sides have, with the digest of the caller's default."""
-        lines = [each.split(",") for each in table.split(";")]
+        if len(table) > TABLE_CHARACTERS_MAX:
+            raise ValueError
+        lines = list(map(_parsed, table.split(";")))
         left: list[tuple[Record | None, int]] = [(None, 0)]
-        seen = set(left)
+        seen, steps = set(left), 0
         for record, index in left:
-            theirs = {each[:_DIGITS]: each[_DIGITS:].split(".") for each in lines[index][1:]}
+            theirs = lines[index].fields
             for entry in _entries_of(record) if record else self._parameters:
-                digest, *inner = next((theirs[key] for key in entry.keys if key in theirs), [""])
+                digest, inner = next((theirs[key] for key in entry.keys if key in theirs), ("", []))
                 if record and digest:
                     yield record, entry.name, digest
-                if inner and not (record or entry.classes) and lines[0][0] == _digest(_BY_NAME):
+                if inner and not (record or entry.classes) and lines[0].name == _digest(_BY_NAME):
                     raise UnfitError(_NOT_A_MODEL).within(entry.name)
-                names = {_digest(each.kind.__name__) for each in entry.classes}
-                for kind in entry.classes:
-                    indexes = list(map(int, inner))
-                    same = [n for n in indexes if lines[n][0] == _digest(kind.kind.__name__)]
-                    others = same or (n for n in indexes if lines[n][0] not in names)
-                    left += (new := {(kind, each) for each in others} - seen)
-                    seen |= new
-            if len(left) > _PAIRS_MAX:
-                raise ValueError
+                steps += 1 + len(inner) * len(entry.classes)
+                if steps > _STEPS_MAX:
+                    raise ValueError
+                new = set(self._paired(entry.classes, {n: lines[n].name for n in inner})) - seen
+                left += new
+                seen |= new
+
+    def _paired(self, own: list[Record], theirs: dict[int, str]) -> Iterator[tuple[Record, int]]:
+        """Pair the classes of one field with the caller's lines, which have these names."""
+        names = {each: _digest(each.kind.__name__) for each in own} if theirs else {}
+        renamed = [index for index, name in theirs.items() if name not in names.values()]
+        for record, name in names.items():
+            same = [index for index in theirs if theirs[index] == name]
+            twins = [each for each in own if names[each] == name and each in self._indexes]
+            if same and len(same) == len(twins):  # as in `v1.Config | v2.Config`
+                yield from (pair for pair in zip(twins, same, strict=True) if pair[0] is record)
+            else:
+                yield from ((record, index) for index in same or renamed)
+
+
+def _parsed(line: str) -> _Line:
+    name, *fields = line.split(",")
+    parts = ((each[:_DIGITS], *each[_DIGITS:].split(".")) for each in fields)
+    return _Line(name, {key: (digest, list(map(int, inner))) for key, digest, *inner in parts})
 
 
 def _classes_in(hint: Hint) -> list[Record]:
@@ -215,8 +246,8 @@ def _digest_of(default: Value, field: Field) -> str:
     listed = records_in(field.hint)
 
     def spelled(value: Value) -> str:
-        if isinstance(value, enum.Enum) or is_secret(value):
-            return spelled(value.get_secret_value() if is_secret(value) else value.value)
+        if isinstance(value, enum.Enum):
+            return spelled(value.value)
         if record := record_of(type(value)):
             # The table has the unset fields of an annotated model, so that one may be added.
             given = getattr(value, "model_fields_set", ())
@@ -232,6 +263,8 @@ def _digest_of(default: Value, field: Field) -> str:
         is_plain = kind in JSON_SCALARS or kind.__str__ is object.__str__
         return _ADDRESS.sub("", repr(value if is_plain else str(value)))
 
+    if is_secret(field.hint) and default:  # A caller sends it, and must not be able to guess ours.
+        return _digest("secret")
     return _NONE if default is None else _digest(spelled(default))
 
 

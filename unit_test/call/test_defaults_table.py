@@ -72,10 +72,15 @@ def test_a_damaged_table_fails_only_its_call(chains, wire, table):
 
 @WIRES
 def test_a_table_with_too_many_pairs_of_classes_is_refused(chains, wire, monkeypatch):
-    monkeypatch.setattr("libevrpc.call.defaults._PAIRS_MAX", 20)
+    monkeypatch.setattr("libevrpc.call.defaults._STEPS_MAX", 20)
     links = [f"{CHAIN.removesuffix('.1')}.{min(n + 2, 30)}" for n in range(30)]
     with pytest.raises(RpcError, match=DAMAGED):
         call_with(";".join([PARAMETERS, *links]), chains, wire)
+
+
+def test_a_table_that_no_caller_would_send_is_refused_for_its_length():
+    with pytest.raises(ValueError, match="is damaged"):
+        Defaults({"it": Chain}).check(f"{PARAMETERS};{CHAIN}" + ".1" * TABLE_CHARACTERS_MAX, {})
 
 
 @WIRES
@@ -137,7 +142,6 @@ class Point:
     ("hint", "own", "same", "other"),
     [
         (Size, Size.SMALL, "small", Size.LARGE),
-        (SecretStr, SecretStr("a"), SecretStr("a"), SecretStr("b")),
         (float, 1, 1.0, 1.5),
         (Decimal, Decimal("2.0"), Decimal(2), Decimal("2.5")),
         (dict[str, int], {"a": 1, "b": 2}, {"b": 2, "a": 1}, {"a": 2, "b": 1}),
@@ -150,6 +154,48 @@ def test_defaults_are_compared_by_their_values(hint, own, same, other):
     assert not crossed(model, one(hint, same), model()).model_fields_set
     with differing(r"it\.x"):
         crossed(model, one(hint, other), model())
+
+
+@pytest.mark.parametrize("in_model", [False, True])
+def test_a_secret_default_is_sent_and_has_no_digest(in_model):
+    def version(text):
+        secret, inner = SecretStr(text), one(SecretStr)
+        return one(inner, inner(x=secret)) if in_model else one(SecretStr, secret)
+
+    own, other = version("a"), version("b")
+    assert Defaults({"it": own}).table == ""
+    assert crossed(own, other, own()).model_dump() == own().model_dump()
+
+
+def test_classes_of_one_name_are_paired_in_their_order():
+    first, second = one(int, 1), one(int, 2)
+    assert crossed(*[tuple[first, second]] * 2, (first(), second())) == (first(), second())
+    with differing(r"it\[1\]\.x"):
+        crossed(tuple[first, second], tuple[first, one(int, 3)], (first(), second()))
+
+
+def test_the_bound_of_a_type_variable_has_its_defaults_compared():
+    def version(default):
+        item = one(int, default)
+
+        class Page[T: item](BaseModel):
+            items: list[T]
+
+        return Page
+
+    own = version(5)
+    with differing(r"it\.items\[0\]\.x"):
+        crossed(own, version(10), own(items=[{}]))
+
+
+def test_extra_fields_do_not_hide_an_unset_field_from_a_call_by_name():
+    @libevrpc.service
+    class Open:
+        def take(self, it: one(int, 10, extra="allow")) -> int:
+            return it.x
+
+    with testing.serve(Open()) as served, differing(r"it\.x"):
+        served.client.call("Open.take", one(int, 5, extra="allow")(note="a"))
 
 
 def test_a_dataclass_within_a_default_is_compared_as_a_whole():

@@ -134,9 +134,6 @@ class Judge:
                 got.get_secret_value()
             except UsageError:
                 return True
-        if {"serializer", "union"} <= permits and type(sent) is type(got) is bytes:
-            # Pydantic has let another member's serializer write it, and that is stable.
-            return True
         if "serializer" in permits and type(sent) is type(got):
             written = {float: lambda v: round(v, 1), str: str.upper}.get(type(sent))
             return written and state(written(sent)) == state(got)

@@ -24,7 +24,7 @@ from libevrpc.call.defaults import Defaults
 from libevrpc.encoding import objects
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec
 from libevrpc.encoding.typed.problems import UnfitError
-from unit_test.support.codecs import BOTH, crossed, failing, one, passed
+from unit_test.support.codecs import BOTH, crossed, failing, one, passed, returned
 from unit_test.support.models import in_dataclass, model_kind, state_of, within, without_excluded
 from unit_test.support.typed import Card, Cash, Colour
 
@@ -150,7 +150,7 @@ def asks_for_amount(value, info):
         (Decimal, Decimal("1.50"), Decimal(2)),
         (list[str], ["a"], ["b"]),
         (list[str], Field(default_factory=list), ["b"]),
-        (SecretStr, SecretStr("a"), SecretStr("b")),
+        (SecretStr, SecretStr(""), SecretStr("b")),
         (pydantic.Base64Bytes, b"\xff", b""),
         (Annotated[str, PlainSerializer(lambda _: "***")], "a", "b"),
         (Annotated[str, AfterValidator(str.upper)], "A", "B"),
@@ -308,16 +308,41 @@ def test_a_field_that_a_subclass_excludes_stays_unset(kind):
     assert (found.x, found.model_fields_set) == ("", set())
 
 
-def test_the_server_checks_what_the_factories_within_a_default_model_have_made():
-    tenant = ["client"]
-    inner = one(str, Field(default_factory=lambda: tenant[0]))
+def test_settings_send_their_defaults_since_the_server_has_another_environment():
+    class Settings(BaseModel):
+        region: str = "eu"
+
+        @classmethod
+        def settings_customise_sources(cls): ...  # as in pydantic-settings
+
+    assert passed(Settings, Settings()).model_fields_set == {"region"}
+
+
+@BOTH
+def test_a_tag_that_is_no_single_literal_is_sent_where_the_union_needs_it(kind):
+    human, bot = (
+        create_model(name, role=(Literal[name, name.lower()], name), text=(str, ""))
+        for name in ("Human", "Bot")
+    )
+    assert state_of(passed(human | bot, bot(), kind)) == state_of(bot(role="Bot"))
+    tagged = Annotated[human, pydantic.Tag("Human")] | Annotated[bot, pydantic.Tag("Bot")]
+    chosen = Annotated[tagged, pydantic.Discriminator(lambda it: dict(it).get("role"))]
+    assert passed(chosen, bot(), kind) == bot()
+
+
+@BOTH
+def test_enums_within_a_default_arrive_as_their_values_where_the_model_says_so(kind):
+    colour = next(iter(Colour))
+    model = one(list[Colour], Field(default_factory=lambda: [colour]), use_enum_values=True)
+    assert passed(model, model(), kind).x == returned(model, model(), kind).x == [colour.value]
+
+
+def test_a_default_model_is_sent_if_a_factory_fills_it():
+    made = iter(range(9))
+    inner = one(int, Field(default_factory=lambda: next(made)))
     outer = one(inner, Field(default_factory=inner))
-    value = outer()
-    assert not passed(outer, value).model_fields_set
-    tenant[0] = "server"
-    with differing("it.x"):
-        passed(outer, value)
-    assert passed(outer, outer()).x.x == "server"  # It is no longer the default, so it is sent.
+    found = passed(outer, outer())
+    assert (found.x.x, found.model_fields_set, next(made)) == (0, {"x"}, 1)
 
 
 @BOTH

@@ -291,9 +291,9 @@ class Draw:
                 if kind == "model" and self.random.random() < 0.6:
                     default = f" = {self.pick(values)}"
                 default *= not any(row[0] in hint for row in HELD)
-                # A default instance may hold the value of a factory.
-                may_vary = "factory" in default or (
-                    re.search(r"C\d+_", default) and "factory" in "".join(self.classes)
+                # A default instance may hold a secret or the value of a factory, which are sent.
+                may_vary = re.search("factory|Secret", default) or (
+                    re.search(r"C\d+_", default) and re.search("factory|Secret", str(self.classes))
                 )
                 permits[name] = permits[name] | ({"set"} if may_vary else set())
             if kind == "dict" and self.happens(0.3):

@@ -193,7 +193,7 @@ def without_excluded(value):
 
 
 def _may_be_sent(field):
-    """Return True for a field whose default a factory makes, or has a model with such a field."""
+    """Return True for a field whose default is a secret or from a factory, or may hold one."""
     return field.default_factory is not None or bool(
-        re.search("(Model|Stored)", repr(field.default))
+        re.search("Model|Stored|Secret", repr(field.default))
     )

@@ -41,7 +41,11 @@ _SENT_ALIKE = (
     "both are sent alike; give each class a Literal tag, or set a field that only this one has"
 )
 _CHANGED = "the value would arrive changed"
-_REMEDY = "let validators, __post_init__ and serializers leave their own results as they are"
+_REMEDIES = (
+    "let validators, __post_init__ and serializers leave their own results as they are,"
+    " set validate_default and validate_assignment"
+)
+_READ_OTHERWISE = "its annotation reads it so; annotate a type that validation makes of its JSON"
 _NOT_IN_INIT = "a field with init=False would not arrive; let the constructor take it"
 _OTHER_STATE = "the field would not stay set or unset; give it a key of its own"
 NOWHERE = place_of()
@@ -113,7 +117,9 @@ class Comparison:
             if is_untyped and _is_form(write_untyped(sent, self._how), got):
                 return
             is_declared = self._may_round(error) and any(map(is_serializer, place.marks))
-            if not (is_declared and _is_stable(place.hints[0], sent, got)):
+            # Where a union's member cannot write bytes, Pydantic takes another one's serializer.
+            is_foreign = isinstance(sent, BYTES) and place.has_alternatives
+            if is_foreign or not (is_declared and _is_stable(place.hints[0], sent, got)):
                 raise
 
     def _may_round(self, error: UnfitError) -> bool:
@@ -154,7 +160,7 @@ class Comparison:
         if got is None or (seen is _Seen.NO_CLASS and not (is_member or place.declares(got))):
             return self._changed(seen)
         one, other = (with_article(type(each).__name__) for each in (sent, got))
-        reason = _SENT_ALIKE if place.has_alternatives else "its annotation reads it so"
+        reason = _SENT_ALIKE if place.has_alternatives else _READ_OTHERWISE
         raise OtherClassError(f"{one} would arrive as {other}, because {reason}")
 
     def _of_alike(self, sent: Value, got: Value, place: Place, seen: _Seen) -> None:
@@ -205,8 +211,8 @@ class Comparison:
             one, other = held(sent, field.name, UNSET), held(got, field.name, UNSET)
             if one is UNSET or self._is_left_out(field, one):
                 continue
-            if isinstance(one, enum.Enum) and record.config.get("use_enum_values"):  # a default
-                one = one if isinstance(other, enum.Enum) else one.value
+            if record.config.get("use_enum_values"):  # It does not convert a default.
+                one, other = _without_enums(one), _without_enums(other)
             try:
                 self._compare(one, other, place, seen)
             except UnfitError as exc:
@@ -291,7 +297,7 @@ class Comparison:
         """Refuse another value, unless only the receiver validates it."""
         if seen is not _Seen.NO_CLASS:
             remedy = "exclude the field" if self._how.is_result else "pass a dict for the object"
-            raise UnfitError(f"{_CHANGED}; {_REMEDY}, or {remedy}")
+            raise UnfitError(f"{_CHANGED}; {_REMEDIES}, or {remedy}")
 
 
 def _is_converted(sent: Value, got: Value, place: Place, is_validated: bool) -> bool:
@@ -308,6 +314,15 @@ def _is_converted(sent: Value, got: Value, place: Place, is_validated: bool) -> 
     if place.has_alternatives:
         return is_certain and not (is_validated and type(sent) is str)
     return is_plain or (is_certain and not any(map(is_validator, place.marks)))
+
+
+def _without_enums(value: Value) -> Value:
+    """Return a value with the value of each enum member in it, outside of objects."""
+    if type(value) in (list, tuple, set, frozenset):
+        return type(value)(map(_without_enums, value))
+    if type(value) is dict:
+        return dict(map(_without_enums, value.items()))
+    return value.value if isinstance(value, enum.Enum) else value
 
 
 def _is_form(written: Value, got: Plain) -> bool:

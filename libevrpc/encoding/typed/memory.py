@@ -52,7 +52,9 @@ class MemoryLimit:
         places = set(map(place_of, hints_in(hint)))
         places.update(place for each in records_in(hint) for _, place in places_in(each))
         costs = list(map(_costs_at, places))
+        self._keeps_errors = any(map(_keeps_errors, records_in(hint)))
         self.worst_bytes = max(max(e[:2]) for e in costs) + max(each.part for each in costs)
+        self.worst_bytes += max(self._error_bytes([{"": 0}], each) for each in places)
         self._has_json = any(each.has_mark("Json") for each in places)
 
     def fits(self, payload: bytes, is_json: bool, bytes_max: int) -> bool:
@@ -86,6 +88,7 @@ class MemoryLimit:
             arrays = [each for each in level if type(each) is list]
             size += (len(maps) + len(arrays)) * (costs.container - costs.scalar)
             size += len(level) * costs.scalar + sum(map(len, chain(maps, arrays))) * costs.part
+            size += self._error_bytes(level, place)
             parts: dict[Place, list[Plain]] = defaultdict(list)
             if arrays:
                 parts[place.items] += chain.from_iterable(arrays)
@@ -96,8 +99,27 @@ class MemoryLimit:
             left += ((each, inner) for inner, each in parts.items())
         return size
 
+    def _error_bytes(self, level: list[Plain], place: Place) -> int:
+        """Return the bytes of the errors and extra fields that these values may cause."""
+        count = len(level) * len(place.members) * self._keeps_errors
+        for record in place.records.values():
+            keys = [each.keys() for each in level if type(each) is dict]
+            if record.config.get("extra", "ignore") != "ignore":
+                count += sum(len(each - record.read_keys) for each in keys)
+            if self._keeps_errors:
+                required = {each.read_path[0] for each in record.fields.values() if each.required}
+                count += sum(len(required - each) for each in keys)
+        return count * _ERROR
+
 
 limit_of: Callable[[Hint], MemoryLimit] = kept_by_hint(MemoryLimit)
+
+
+def _keeps_errors(record: Record) -> bool:
+    """Return True for a model with many parts whose own `__init__` collects all their errors."""
+    typed = (each for _, each in places_in(record) if not each.is_any)
+    has_parts = any(each.records or each.items.members or each.keys.members for each in typed)
+    return has_parts and getattr(record.kind, "__pydantic_custom_init__", False)
 
 
 def _without_repeats(pairs: list[tuple[Plain, Plain]]) -> dict[Plain, Plain]:
@@ -126,9 +148,7 @@ def _costs_at(place: Place) -> _Costs:
     is_set = any(issubclass(each, Set) for each in classes)
     container = other + (_DEQUE if deque in classes else _SET if is_set else VALUE_BYTES)
     records = place.records.values()
-    # Each further key of a model is kept, or is an error.
-    is_closed = any(each.config.get("extra", "ignore") != "ignore" for each in records)
-    part = _ERROR if is_closed else _SET_ITEM * is_set
+    part = _SET_ITEM * is_set
     return _Costs(scalar, max([container, *(_record_bytes(each, 4) for each in records)]), part)
 
 
@@ -145,9 +165,7 @@ def _record_bytes(record: Record, depth: int) -> int:
     size = _OBJECT if record.is_dict or record.kind.__dictoffset__ else _SLOTTED
     if record.is_pydantic:
         size = _MODEL * (1 + bool(getattr(record.kind, "__private_attributes__", ())))
-        # An own `__init__` validates by itself, and so keeps all its errors.
-        has_init = getattr(record.kind, "__pydantic_custom_init__", False)
-        size += len(record.fields) * (_ERROR if has_init else _MODEL_FIELD)
+        size += len(record.fields) * _MODEL_FIELD
     return size + sum(_default_bytes(*pair, depth) for pair in places_in(record))
 
 

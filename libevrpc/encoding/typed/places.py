@@ -35,6 +35,8 @@ def hints_in(*given: Hint, in_models: bool = True, in_records: bool = True) -> I
         origin = get_origin(each)
         if (inner := one_layer_less(each)) is not each:
             hints.append(inner)
+        elif isinstance(each, TypeVar):
+            hints += each.__constraints__ or filter(None, [each.__bound__])
         elif origin is Literal:  # its arguments are values
             continue
         elif origin is not None:

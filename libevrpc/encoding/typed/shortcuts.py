@@ -1,7 +1,7 @@
 """The quickest ways to write and read the msgpack of the usual values: one function for each hint.
 
 A shortcut reports no error. If it raises one of `ERRORS`, the plan takes the value and names the
-field. So it must not run code of the program, or use up an iterator.
+field. So it must not run a validator, or use up an iterator.
 """
 
 from collections.abc import Callable

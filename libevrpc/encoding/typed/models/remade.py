@@ -8,12 +8,13 @@ from typing import NamedTuple
 from pydantic_core import SchemaValidator, core_schema
 
 from libevrpc.encoding.typed.contents import held, objects_in
+from libevrpc.encoding.typed.definitions import is_secret
 from libevrpc.encoding.typed.models.nodes import Tree, fields_in
 from libevrpc.encoding.typed.other_types import Value, is_model, pydantic_fields
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 
 _EMPTY = (list, dict, set, frozenset, tuple, deque, OrderedDict, str, bytes, int, float, bool)
-"""No other function is called as a factory: it may count, or read a clock or a tenant."""
+"""Only these and models are called as factories. Others may count, or read a clock or a tenant."""
 
 
 class Default(NamedTuple):
@@ -37,16 +38,28 @@ def defaults_of(record: Record) -> dict[str, Default | None]:
 def _default_of(record: Record, field: Field) -> Default | None:
     info = pydantic_fields(record.kind).get(field.name)
     is_validated = info and (info.validate_default or record.config.get("validate_default"))
-    if record.is_root_model or not (field.factory in (None, *_EMPTY) or is_model(field.factory)):
+    if record.is_root_model or _reads_environment(record) or not _is_repeatable(field.factory):
         return None
-    if not (is_validated or is_model(field.factory)):
-        value = field.make_default()
-        return None if _holds_varying(value) else Default(value)
+    make = partial(_sample, record, field) if is_validated else field.make_default
     with contextlib.suppress(Exception):  # A validator may need the other fields.
-        make = partial(_sample, record, field) if is_validated else field.make_default
-        if is_unchanged(value := make(), make()):
-            return Default(value, not (is_validated or _holds_varying(value)))
+        value = make()
+        # The digest of a secret would let anyone test guesses.
+        is_private = is_secret(field.hint) and value
+        if is_unchanged(value, make()) and not (is_private or _holds_varying(value)):
+            return Default(value, is_certain=not is_validated)
     return None
+
+
+def _reads_environment(record: Record) -> bool:
+    """Return True for a class of pydantic-settings, which fills in the fields that are not sent."""
+    return hasattr(record.kind, "settings_customise_sources")
+
+
+def _is_repeatable(factory: Value) -> bool:
+    """Return True for a factory that may be called here, and makes the same in every process."""
+    if is_model(factory) and (record := record_of(factory)):
+        return all(defaults_of(record).values())
+    return factory in (None, *_EMPTY)
 
 
 def _sample(record: Record, field: Field) -> Value:
@@ -61,12 +74,13 @@ def _sample(record: Record, field: Field) -> Value:
 
 
 def _holds_varying(value: Value) -> bool:
-    """Return True if a model within a default has an unset field that a factory has filled."""
+    """Return True if a default holds a secret, or a model whose own default must be sent."""
     for each in objects_in(value):
+        if is_secret(type(each)) and each:
+            return True
         if is_model(type(each)) and (record := record_of(type(each))):
-            unset = (e for e in record.fields.values() if e.name not in each.model_fields_set)
-            factories = (e.factory for e in unset if not e.is_excluded)
-            if not all(e in (None, *_EMPTY) or is_model(e) for e in factories):
+            varying = {name for name, default in defaults_of(record).items() if not default}
+            if not varying <= each.model_fields_set:
                 return True
     return False
 

@@ -26,11 +26,12 @@ from libevrpc.encoding.typed.models.nodes import (
 from libevrpc.encoding.typed.models.secrets import is_secret_writer, masked, revealed
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value
 from libevrpc.encoding.typed.problems import RefusedError, path_of
-from libevrpc.encoding.typed.records import kept_by_hint, literals_of, record_of
+from libevrpc.encoding.typed.records import kept_by_hint, literals_of, record_of, records_among
 from libevrpc.encoding.typed.untyped import write_untyped
 from libevrpc.encoding.typed.writing import Writing, unwrapped
 
 type Change = Callable[[Node, Node], Node]
+type _Select = Callable[[type, set[str], list[type]], set[tuple[str, Value]]]
 _CONFIG: Any = {"ser_json_inf_nan": "constants"}
 """By default, Pydantic would turn infinity under `Any` into None."""
 _ERRORS_READ_MAX = 1000
@@ -121,12 +122,20 @@ class Schema:
     @cached_property
     def tags(self) -> dict[type, set[str]]:
         """The fields by which a union may choose each of its classes."""
+        return self._distinct_fields(_tag_fields)
+
+    @cached_property
+    def loose_tags(self) -> dict[type, set[str]]:
+        """The fields in whose defaults the classes of a union differ, and which may act as tags."""
+        return self._distinct_fields(_shared_fields)
+
+    def _distinct_fields(self, select: _Select) -> dict[type, set[str]]:
         found: dict[type, set[str]] = {}
         for union in (each for each in self.tree.nodes if "choices" in each):
             classes = [each for member in self.tree.members(union) for each in self._outer(member)]
             named: Any = union.get("discriminator")
             names = {path[0] for path in named} if type(named) is list else {named}
-            fields = {kind: _tag_fields(kind, names) for kind in classes}
+            fields = {kind: select(kind, names, classes) for kind in classes}
             common = set.intersection(*fields.values()) if len(fields) > 1 else set()
             for kind, own in fields.items() if len(fields) > 1 or named else ():
                 found.setdefault(kind, set()).update(name for name, _ in own - common)
@@ -350,6 +359,8 @@ def stopping_early(node: Node, original: Node) -> Node:
     """Let a node keep only one error, without its path; a change for `Schema.validator`."""
     if node["type"] in _LISTS:
         node["fail_fast"] = True
+    if node["type"] == "json-or-python":  # It may get parsed JSON, which errors need not copy.
+        node["python_schema"] = node["json_schema"]
     if node["type"] not in CLASSES and "ref" not in original:
         return node
     options = {"custom_error_type": "invalid", "custom_error_message": "it is invalid"}
@@ -407,7 +418,7 @@ def without_wrappers(written: Value) -> Value:
     return unwrapped(written)
 
 
-def _tag_fields(kind: type, names: set[str]) -> set[tuple[str, Value]]:
+def _tag_fields(kind: type, names: set[str], members: list[type]) -> set[tuple[str, Value]]:
     """Return the name and the value of each tag of a class."""
     fields = record.fields.values() if (record := record_of(kind)) else ()
     return {
@@ -415,6 +426,13 @@ def _tag_fields(kind: type, names: set[str]) -> set[tuple[str, Value]]:
         for e in fields
         if e.is_tag or e.name in names
     }
+
+
+def _shared_fields(kind: type, names: set[str], members: list[type]) -> set[tuple[str, Value]]:
+    """Return the name and the default of each field that another member of a union has too."""
+    others = {name for each in records_among(set(members) - {kind}) for name in each.fields}
+    fields = record.fields.values() if (record := record_of(kind)) else ()
+    return {(each.name, repr(each.default)) for each in fields if each.name in others}
 
 
 def _writing_with(function: Callable[[Value], Value]) -> Node:
