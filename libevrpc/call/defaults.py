@@ -36,7 +36,7 @@ _NONE, _WHOLE, _BY_NAME = "-", "#", "by name"
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _DIFFERS = (
     "this field is not set, and the server's default differs from the caller's; set the field,"
-    " or use a default_factory for a value that varies"
+    " or give both sides a default_factory if the value varies"
 )
 _NOT_A_MODEL = "the server takes no model here, so unset fields would be lost; pass model_dump()"
 

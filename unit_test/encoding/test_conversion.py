@@ -6,6 +6,7 @@ import typing
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime
+from decimal import Decimal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Annotated, Any, NamedTuple, NewType, TypedDict
@@ -151,8 +152,10 @@ def test_a_dataclass_may_refuse_its_fields() -> None:
         def __post_init__(self) -> None:
             raise ValueError("never")
 
-    with pytest.raises(ProtocolError, match="Picky refuses this: never"):
+    with pytest.raises(ProtocolError, match="never"):
         converter(Picky)({"A": 1})
+    with pytest.raises(ProtocolError, match="Picky refuses this: never"):
+        converter(Picky, lenient=True)({"A": 1})
 
 
 def test_dataclasses_and_namespaces_are_maps_for_encoders() -> None:
@@ -303,3 +306,23 @@ def test_only_a_typed_dict_keeps_keys_as_they_came():
     assert converter(dict[int, str] | str, lenient=True)({"1": "a"}) == {1: "a"}
     by_day = converter(dict[date, int] | str, lenient=True)
     assert by_day({"2020-01-01": 1}) == {date(2020, 1, 1): 1}
+
+
+@dataclass
+class Cents:
+    amount: int
+    id: int = field(default=0, init=False)
+
+    def __post_init__(self):
+        self.amount *= 100
+
+
+@dataclass
+class Page[T]:
+    item: T
+
+
+def test_a_result_keeps_the_fields_that_were_sent():
+    [found] = converter(list[Cents])([{"amount": 100, "id": 7}])
+    assert (type(found), found.amount, found.id) == (Cents, 100, 7)
+    assert converter(Page[Decimal])({"item": "1.10"}) == Page(Decimal("1.10"))

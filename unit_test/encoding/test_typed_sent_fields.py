@@ -308,6 +308,21 @@ def test_a_field_that_a_subclass_excludes_stays_unset(kind):
     assert (found.x, found.model_fields_set) == ("", set())
 
 
+@BOTH
+def test_an_empty_container_from_any_factory_stays_unset(kind):
+    own, other = (one(list[str], Field(default_factory=e.copy)) for e in ([], ["a"]))
+    assert not passed(own, own(), kind).model_fields_set
+    assert crossed(other, own, other(), kind).x == ["a"]
+    with differing("it.x"):
+        crossed(own, other, own(), kind)
+
+
+def test_a_masked_secret_cannot_be_sent_back():
+    login = one(SecretStr)
+    with failing("it.x: value cannot be sent: a secret from a result has only its mask"):
+        passed(login, returned(login, login(x="a")))
+
+
 def test_settings_send_their_defaults_since_the_server_has_another_environment():
     class Settings(BaseModel):
         region: str = "eu"

@@ -38,14 +38,14 @@ from libevrpc.errors import with_article
 
 _SEQUENCES = (list, tuple, deque)
 _SENT_ALIKE = (
-    "both are sent alike; give each class a Literal tag, or set a field that only this one has"
+    "both are sent alike; use classes with Literal tags, or set a field that only this one has"
 )
 _CHANGED = "the value would arrive changed"
 _REMEDIES = (
-    "let validators, __post_init__ and serializers leave their own results as they are,"
+    "make validators, __post_init__ and serializers idempotent,"
     " set validate_default and validate_assignment"
 )
-_READ_OTHERWISE = "its annotation reads it so; annotate a type that validation makes of its JSON"
+_READ_OTHERWISE = "its JSON is read so; check the annotation, and any serializer or validator"
 _NOT_IN_INIT = "a field with init=False would not arrive; let the constructor take it"
 _OTHER_STATE = "the field would not stay set or unset; give it a key of its own"
 NOWHERE = place_of()

@@ -156,6 +156,8 @@ def _outer_layer(value: Value, how: Writing) -> Value:
     if isinstance(value, UUID | Ext | Written) or is_array_value(value):
         return value
     if is_secret(value) and not how.is_result:
+        if hasattr(value, "is_masked"):
+            raise unsendable("a secret from a result has only its mask; replace it or leave it out")
         return write_untyped(value.get_secret_value(), how)
     if record := record_of(kind):
         return _by_class(value, how) or fields_of(value, record)

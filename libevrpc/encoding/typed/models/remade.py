@@ -11,10 +11,11 @@ from libevrpc.encoding.typed.contents import held, objects_in
 from libevrpc.encoding.typed.definitions import is_secret
 from libevrpc.encoding.typed.models.nodes import Tree, fields_in
 from libevrpc.encoding.typed.other_types import Value, is_model, pydantic_fields
+from libevrpc.encoding.typed.places import place_of
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 
 _EMPTY = (list, dict, set, frozenset, tuple, deque, OrderedDict, str, bytes, int, float, bool)
-"""Only these and models are called as factories. Others may count, or read a clock or a tenant."""
+"""The factories that make the same in every process. Others may count, or read a clock."""
 
 
 class Default(NamedTuple):
@@ -38,11 +39,16 @@ def defaults_of(record: Record) -> dict[str, Default | None]:
 def _default_of(record: Record, field: Field) -> Default | None:
     info = pydantic_fields(record.kind).get(field.name)
     is_validated = info and (info.validate_default or record.config.get("validate_default"))
-    if record.is_root_model or _reads_environment(record) or not _is_repeatable(field.factory):
+    place = place_of(field.hint)
+    may_be_empty = not place.is_any and (place.items.members or place.keys.members)
+    is_repeatable = _is_repeatable(field.factory)
+    if record.is_root_model or _reads_environment(record) or not (is_repeatable or may_be_empty):
         return None
     make = partial(_sample, record, field) if is_validated else field.make_default
-    with contextlib.suppress(Exception):  # A validator may need the other fields.
+    with contextlib.suppress(Exception):  # A validator or a factory may need the other fields.
         value = make()
+        if not is_repeatable:  # as `lambda: []` is, whose field a partial update must not clear
+            return None if value else Default(value, is_certain=False)
         # The digest of a secret would let anyone test guesses.
         is_private = is_secret(field.hint) and value
         if is_unchanged(value, make()) and not (is_private or _holds_varying(value)):
@@ -56,7 +62,7 @@ def _reads_environment(record: Record) -> bool:
 
 
 def _is_repeatable(factory: Value) -> bool:
-    """Return True for a factory that may be called here, and makes the same in every process."""
+    """Return True for a factory that makes the same in every process."""
     if is_model(factory) and (record := record_of(factory)):
         return all(defaults_of(record).values())
     return factory in (None, *_EMPTY)
