@@ -124,7 +124,7 @@ def reading_models(
         wishes = codec.wishes
     except UsageError:  # only the rules of plain objects take it
         return parse, ""
-    if not codec.plan.by_pydantic:
+    if not codec.by_pydantic:
         return parse, wishes
 
     def parse_reply(reply: bytes) -> Any:

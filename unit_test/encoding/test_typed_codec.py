@@ -139,14 +139,18 @@ def test_a_broken_message_is_named_also_where_its_depth_is_checked(end):
     "value", [object(), np.array([None]), np.ma.array([1]), np.zeros(1, "i,i")]
 )
 def test_a_value_that_cannot_be_sent_is_named(value, kind):
-    for write in (Codec(int).encode, Codec(int).encode_checked, Codec(Any).encode_checked):
+    for write in (
+        Codec(int).encode,
+        Codec(int, errno=2002).encode_checked,
+        Codec(Any, errno=2002).encode_checked,
+    ):
         with pytest.raises(RpcError, match=r"cannot be sent: an? (object|array of|masked)"):
             write(value, kind)
 
 
 def test_json_does_not_turn_nan_into_null():
     with pytest.raises(RpcError, match="cannot be sent"):
-        Codec(float | None).encode_checked(float("nan"), JSON)
+        Codec(float | None, errno=2002).encode_checked(float("nan"), JSON)
 
 
 @dataclass(frozen=True)
@@ -169,7 +173,7 @@ class SecretLine(Line):
     ],
 )
 def test_a_result_is_converted_to_its_annotation(hint, value, sent, kind):
-    data = Codec(hint).encode_checked(value, kind)
+    data = Codec(hint, errno=2002).encode_checked(value, kind)
     assert (json.loads if kind == JSON else msgpack.unpackb)(data) == sent
 
 

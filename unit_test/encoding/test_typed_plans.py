@@ -27,7 +27,7 @@ from libevrpc.encoding.objects import encode_value
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.encoding.typed import shortcuts
 from libevrpc.encoding.typed.codec import JSON, Codec
-from libevrpc.encoding.typed.plans import Plan
+from libevrpc.encoding.typed.forms import Form
 from unit_test.support.codecs import BOTH, failing, one, passed, shown
 from unit_test.support.models import state_of
 from unit_test.support.typed import TYPES, Card, Cash, Link, Part, exactly
@@ -83,9 +83,9 @@ HINTS = TYPES | {
 }
 
 
-def without_shortcuts(plan, *given, make=Plan.__init__):
-    make(plan, *given)
-    vars(plan).update(_is_packed=False, _for_json=None, is_lossless=False)
+def never_ready(form, value, how):
+    written = form.write(value, how)
+    return form._validated(written, how) if how.is_result else written  # noqa: SLF001
 
 
 def outcomes(hint, value, kind):
@@ -112,7 +112,7 @@ def test_a_plan_agrees_with_the_general_one(name, kind, monkeypatch):
     wrong = [other(rng) for _, other in rng.sample(list(HINTS.values()), 6)]
     values = [make(rng), make(rng), make(rng), object(), *wrong]
     by_plan = [outcomes(hint, value, kind) for value in values]
-    monkeypatch.setattr(Plan, "__init__", without_shortcuts)
+    monkeypatch.setattr(Form, "sealed", never_ready)
     for each in "argument_writer", "result_writer", "model_reader":
         monkeypatch.setattr(shortcuts, each, lambda *_: None)
     assert [outcomes(hint, value, kind) for value in values] == by_plan
@@ -266,8 +266,8 @@ def test_a_circle_through_an_unset_field_or_through_data_is_refused():
 
 def test_only_the_fields_with_code_are_read_back():
     order = Order(email="a", items=[Item()])
-    assert Codec(Order).plan.form.adapter.schema.skipped[Order] >= {"items", "id", "payments"}
-    assert "email" not in Codec(Order).plan.form.adapter.schema.skipped[Order]
+    assert Codec(Order).form.adapter.schema.skipped[Order] >= {"items", "id", "payments"}
+    assert "email" not in Codec(Order).form.adapter.schema.skipped[Order]
     order.email = "A"
     with failing("it.email: the value would arrive changed"):
         passed(Order, order)

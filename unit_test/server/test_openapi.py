@@ -96,7 +96,7 @@ def test_the_schemas_accept_what_is_sent():
     for name, (hint, make) in TYPES.items():
         operation = document["paths"][f"/Echoes/{name}"]["post"]
         value = json.loads(encode(make(rng), JSON))
-        result = json.loads(Codec(hint).encode_checked(make(rng), JSON))
+        result = json.loads(Codec(hint, errno=2002).encode_checked(make(rng), JSON))
         jsonschema.validate(result, schema_in(document, operation["responses"]["200"]))
         request = schema_in(document, operation["requestBody"])
         jsonschema.validate({"value": value}, request)

@@ -145,10 +145,9 @@ def _form_of(hint: Hint, for_results: bool, *registrations: int) -> Form:
 def _spread(forms: list[Form]) -> None:
     """Let a form be native or lossless only if its parts are. Classes may contain each other."""
     for quality in "is_native", "is_lossless":
-        holders = [e for e in forms if quality == "is_native" or type(e) is not ParametersForm]
         while wrong := [
             form
-            for form in holders
+            for form in forms
             if getattr(form, quality) and not all(getattr(each, quality) for each in form.parts)
         ]:
             for form in wrong:

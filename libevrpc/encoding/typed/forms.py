@@ -161,7 +161,7 @@ class Form:
         if self.is_lossless or (how.is_result and not how.for_proxy):
             return written
         message = to_bytes(written, how.is_json)
-        names = written.names if how.is_result else ()
+        names = names_in(written) if how.is_result else ()
         try:
             got = self.decode(message, Reading(how.is_json, how.is_result), names)
         except Exception as exc:
@@ -175,19 +175,22 @@ class Form:
         return written
 
     def sealed(self, value: Value, how: Writing) -> Value:
-        """Do `write`. A result is also validated, and becomes a `Written`."""
-        if not how.is_result:
-            with contextlib.suppress(*WRITE_ERRORS):  # `write` converts or names that part
-                if self.is_native and self.are_ready([value]):
-                    return Written(to_builtins(value, how.is_json))
-            return self.write(value, how)
+        """Do `write`, unless the value is ready as it is. A result is also validated."""
+        try:
+            is_ready = self.are_ready([value])
+        except RecursionError:  # msgspec gets deeper, and reports it if the value is too deep
+            is_ready = self.is_native
+        if is_ready:
+            with contextlib.suppress(*WRITE_ERRORS):  # `write` converts, omits or names that part
+                if how.is_result:
+                    return self._validated(value, how)
+                return Written(to_builtins(value, how.is_json))
         written = self.write(value, how)
-        plain = to_plain(self.validated(written, how.is_json), keeps_written=True)
-        return Written(plain, list(names_in(plain)) if how.for_proxy else ())
+        return self._validated(written, how) if how.is_result else written
 
-    def validated(self, written: Value, is_json: bool) -> Value:
+    def _validated(self, written: Value, how: Writing) -> Value:
         """Return a result that `write` has made as a valid value of the wire type."""
-        convert = self._for_json if is_json else self._from_msgpack
+        convert = self._for_json if how.is_json else self._from_msgpack
         return convert(to_plain(written, keeps_written=True))
 
     def decode(self, message: Any, how: Reading, names: Sequence[Name] = ()) -> Value:

@@ -1,40 +1,40 @@
-"""The quickest ways to write and read the msgpack of the usual values: one function for each hint.
+"""The quickest ways to write and read the usual values: one function for each hint.
 
-A shortcut reports no error. If it raises one of `ERRORS`, the plan takes the value and names the
+A shortcut reports no error. If it raises one of `ERRORS`, the form takes the value and names the
 field. So it must not run a validator, or use up an iterator.
 """
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 import msgspec
 
+from libevrpc.encoding.typed.containers import MapForm
 from libevrpc.encoding.typed.contents import are_whole
 from libevrpc.encoding.typed.forms import Decode, Form, PydanticForm, WireTypes, forms_in
 from libevrpc.encoding.typed.other_types import BYTES, TIMES, Plain, Value, is_array, is_model
 from libevrpc.encoding.typed.record_form import ParametersForm, RecordForm
-from libevrpc.encoding.typed.writing import WRITE_ERRORS, pack
+from libevrpc.encoding.typed.records import KEPT_MAX
+from libevrpc.encoding.typed.writing import WRITE_ERRORS, Reading, json_of, pack
+from libevrpc.encoding.values import DEPTH_MAX
 
 ERRORS = (*WRITE_ERRORS, AssertionError, RecursionError)
 type Step = Callable[[Value], Plain]
 type Writer = Callable[[Value], bytes]
 
 
-def is_packed(form: Form) -> bool:
-    """Return True if msgspec's encoder alone is right and quick for what a form has written.
+def _is_direct(form: Form) -> bool:
+    """Return True if msgspec's encoder alone is right and quick for exactly the annotated classes.
 
     It would write a datetime without its offset, and a result's bytes would be copied twice more.
     """
-    kinds = {kind for e in forms_in(form) if type(e) is not PydanticForm for kind in e.classes}
-    return kinds.isdisjoint({*BYTES, *TIMES, Any, object}) and not any(map(is_array, kinds))
-
-
-def _is_direct(form: Form) -> bool:
-    """Return True if a form does nothing to values that have exactly their annotated classes."""
     forms = forms_in(form)
+    kinds = {kind for each in forms for kind in each.classes}
+    if kinds & {*BYTES, *TIMES, Any, object} or any(map(is_array, kinds)):
+        return False
     needs_writing = any(isinstance(each, RecordForm) and each.needs_writing for each in forms)
-    is_plain = all(each.is_native and each.is_lossless for each in forms)
-    return is_plain and is_packed(form) and not needs_writing
+    return form.is_native and form.is_lossless and not needs_writing
 
 
 def _is_lossless_model(form: Form) -> bool:
@@ -42,7 +42,7 @@ def _is_lossless_model(form: Form) -> bool:
 
 
 def argument_writer(form: Form) -> Writer | None:
-    """Return what writes the message of an argument; None if there is no shortcut."""
+    """Return what writes the msgpack of an argument; None if there is no shortcut."""
     if type(form) is not ParametersForm:
         step = _step(form)
         return step and (lambda value: pack(step(value)))
@@ -75,19 +75,25 @@ def _step(form: Form) -> Step | None:
     return checked if _is_direct(form) else None
 
 
-def result_writer(form: Form, for_proxy: bool) -> Writer | None:
+def result_writer(form: Form, is_json: bool, for_proxy: bool) -> Writer | None:
     """Return what validates a result and writes its message; None if there is no shortcut."""
-    if isinstance(form, PydanticForm) and _is_lossless_model(form):
+    if not is_json and isinstance(form, PydanticForm) and _is_lossless_model(form):
         dump = form.adapter.shortcut(for_proxy)
         return lambda value: pack(dump(value))
-    decode = strict_decoder(form)
-    return decode and (lambda value: pack(decode(pack(value))))
-
-
-def strict_decoder(form: Form) -> Decode | None:
-    """Return a decoder that requires every field, and so notices each that the encoder misses."""
-    if not _is_direct(form):
+    if not (_is_direct(form) and (decode := _strict_decoder(form))):
         return None
+    if not is_json:
+        return lambda value: pack(decode(pack(value)))
+    forms = forms_in(form)
+    if any(isinstance(each, MapForm) for each in forms):
+        return None  # Only the forms spell keys, and refuse equal ones.
+    has_floats = any(float in each.classes for each in forms)
+    return lambda value: json_of(decode(pack(value)), has_floats)
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def _strict_decoder(form: Form) -> Decode | None:
+    """Return a decoder that requires every field, and so notices each that the encoder misses."""
     forms = forms_in(form)
     records = [each for each in forms if isinstance(each, RecordForm)]
     if all(field.required for each in records for field in each.fields):
@@ -99,16 +105,18 @@ def strict_decoder(form: Form) -> Decode | None:
     return msgspec.msgpack.Decoder(WireTypes(requires_all=True).of(form)).decode
 
 
-def model_reader(form: Form, is_result: bool, size: int, bytes_max: int) -> Decode | None:
-    """Return what reads a message of up to this size whose values are native or lossless models."""
+def model_reader(form: Form, how: Reading) -> Decode | None:
+    """Return what reads up to `DEPTH_MAX` bytes of msgpack: direct values, lossless models."""
+    if how.is_json:
+        return None
     parts = form.parts if type(form) is ParametersForm else [form]
     validators = {}
     for each in parts:
         if isinstance(each, PydanticForm) and _is_lossless_model(each):
             schema = each.adapter.schema
-            if not (schema.reads_objects and schema.may_list_errors(size, bytes_max)):
+            if not (schema.reads_objects and schema.may_list_errors(DEPTH_MAX, how.bytes_max)):
                 return None
-            validators[each.hint] = schema.validator(is_result).validate_python
+            validators[each.hint] = schema.validator(how.is_result).validate_python
         elif not _is_direct(each):
             return None
     decoder = msgspec.msgpack.Decoder(form.hint, dec_hook=lambda kind, data: validators[kind](data))
