@@ -123,10 +123,6 @@ def _of_lists(hint: Hint, lists: list[Plain]) -> Array:
     _check_hint(hint, dtype, len(shape))
     try:
         with numpy.errstate(over="raise"):
-            if dtype.kind in "iu" and items:  # NumPy 1 would wrap around
-                limits = numpy.iinfo(dtype)
-                if min(items) < limits.min or max(items) > limits.max:  # type: ignore[operator]
-                    raise OverflowError
             return numpy.array(items, dtype).reshape(shape)
     except OverflowError, FloatingPointError:
         raise ValueError(f"Expected numbers in the range of {dtype}") from None

@@ -451,7 +451,7 @@ def _flattened(members: list[Form]) -> list[Form]:
 
 def _ambiguity_of(union: UnionForm) -> str:
     """Return why a received value would not show its member; empty: it would."""
-    sent = [place_of(each.outline()).classes for each in union.parts]
+    sent = [each.wire_classes for each in union.parts]
     for index, member in enumerate(union.parts):
         others = sent[:index] + sent[index + 1 :]
         if isinstance(member, ConvertedForm) and any(sent[index] & each for each in others):

@@ -2,18 +2,20 @@
 
 from collections.abc import Iterable, Mapping
 from functools import cached_property
-from itertools import chain
+from itertools import chain, count, repeat
 from types import GenericAlias
-from typing import Annotated
+from typing import Annotated, Any
 
 from libevrpc.encoding.hints import Hint, union_of
 from libevrpc.encoding.typed.forms import Form, WireTypes
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, Value, has_items, simplified
-from libevrpc.encoding.typed.problems import UnfitError, at, each_item
+from libevrpc.encoding.typed.problems import UnfitError, at
 from libevrpc.encoding.typed.untyped import with_keys
 from libevrpc.encoding.typed.writing import Reading, Writing
 
 _ARRAYS = frozenset({list, tuple, set, frozenset})
+STANDS_FOR = "stands_for"
+"""The attribute of a stand-in Struct that has its record and its tag."""
 
 
 class _Container(Form):
@@ -23,10 +25,21 @@ class _Container(Form):
         make: the class as which its values arrive.
     """
 
+    _wire_class: type
+
     def __init__(self, hint: Hint, make: type, parts: list[Form]) -> None:
         super().__init__(hint, parts)
         self.make = make
         self.classes = frozenset({make})
+        self.wire_classes = {make, self._wire_class}
+
+    def wire_type(self, wires: WireTypes) -> Hint:
+        """See `Form`."""
+        return GenericAlias(self._wire_class, tuple(map(wires.of, self.parts)))
+
+    def outline(self) -> Hint:
+        """See `Form`. The mark keeps two containers from being one member of a union."""
+        return Annotated[self._wire_class, id(self)]
 
     @cached_property
     def is_always_ready(self) -> bool:
@@ -38,13 +51,7 @@ class _Container(Form):
 class ArrayForm(_Container):
     """The form of a list, a set or a tuple of any length."""
 
-    def wire_type(self, wires: WireTypes) -> Hint:
-        """See `Form`."""
-        return GenericAlias(list, wires.of(self.parts[0]))
-
-    def outline(self) -> Hint:
-        """See `Form`. The argument keeps two arrays from being one member of a union."""
-        return Annotated[list, id(self)]
+    _wire_class: type = list
 
     def are_ready(self, values: list[Value]) -> bool:
         """See `Form`."""
@@ -56,33 +63,32 @@ class ArrayForm(_Container):
         """See `Form`."""
         if not self.can_write(value):
             return super().write(value, how)  # the validation names what it is instead
+        items = self.paired(value)
         if self.is_native and type(value) in _ARRAYS and JSON_SCALARS.issuperset(map(type, value)):
             return value
         if not (self.is_lossless or type(value) in _ARRAYS):  # A later check could not read it.
-            return each_item(self.parts[0].checked, value, how)
-        return each_item(self.parts[0].write, value, how)
+            return [at(index, form.checked, item, how) for index, form, item in items]
+        return [at(index, form.write, item, how) for index, form, item in items]
 
     def read(self, value: Value, how: Reading) -> Value:
         """See `Form`."""
         if self.is_native:
             return value
-        return self.make(each_item(self.parts[0].read, value, how))
+        return self.make(at(n, form.read, item, how) for n, form, item in self.paired(value))
+
+    def paired(self, items: Iterable[Value]) -> Iterable[tuple[int, Form, Value]]:
+        """Return each item with its index and its form."""
+        return zip(count(), repeat(self.parts[0]), items)
 
     def can_write(self, value: Value) -> bool:
         """See `Form`."""
         return type(value) in _ARRAYS or has_items(value)
 
-    def has_read(self, value: Value) -> bool:
-        """See `Form`."""
-        return type(value) in _ARRAYS
-
 
 class TupleForm(ArrayForm):
     """The form of a tuple whose items each have a type of their own."""
 
-    def wire_type(self, wires: WireTypes) -> Hint:
-        """See `Form`."""
-        return GenericAlias(tuple, tuple(map(wires.of, self.parts)))
+    _wire_class = tuple
 
     def are_ready(self, values: list[Value]) -> bool:
         """See `Form`."""
@@ -91,34 +97,18 @@ class TupleForm(ArrayForm):
         columns = zip(self.parts, zip(*values, strict=True), strict=False)
         return all(form.are_ready(list(column)) for form, column in columns)
 
-    def write(self, value: Value, how: Writing) -> Value:
-        """See `Form`."""
-        return [at(index, form.write, item, how) for index, form, item in self._paired(value)]
-
-    def read(self, value: Value, how: Reading) -> Value:
-        """See `Form`."""
-        return tuple(at(index, form.read, item, how) for index, form, item in self._paired(value))
-
-    def _paired(self, value: Value) -> Iterable[tuple[int, Form, Value]]:
-        """Return each item with its index and its form."""
-        if not self.can_write(value):
-            raise UnfitError(f"Expected `array`, got `{type(value).__name__}`")
-        items = list(value)
+    def paired(self, items: Iterable[Value]) -> Iterable[tuple[int, Form, Value]]:
+        """See `ArrayForm`."""
+        items = list(items)
         if len(items) != len(self.parts):
             raise UnfitError(f"Expected `array` of length {len(self.parts)}, got {len(items)}")
-        return zip(range(len(items)), self.parts, items, strict=True)
+        return zip(count(), self.parts, items)
 
 
 class MapForm(_Container):
     """The form of a dict. Its parts are the forms of its keys and of its values."""
 
-    def wire_type(self, wires: WireTypes) -> Hint:
-        """See `Form`."""
-        return GenericAlias(dict, tuple(map(wires.of, self.parts)))
-
-    def outline(self) -> Hint:
-        """See `ArrayForm`."""
-        return Annotated[dict, id(self)]
+    _wire_class = dict
 
     def are_ready(self, values: list[Value]) -> bool:
         """See `Form`."""
@@ -157,10 +147,6 @@ class MapForm(_Container):
         """See `Form`."""
         return isinstance(value, Mapping)
 
-    def has_read(self, value: Value) -> bool:
-        """See `Form`."""
-        return type(value) in (dict, self.make)
-
 
 class UnionForm(Form):
     """The form of a union whose members differ in JSON's type or in a tag."""
@@ -171,6 +157,8 @@ class UnionForm(Form):
         for member in parts:
             for kind in member.classes:
                 self._by_class.setdefault(kind, []).append(member)
+        self._by_wire_class = {kind: each for each in parts for kind in each.wire_classes}
+        self.wire_classes = self._by_wire_class.keys()
 
     @cached_property
     def is_always_ready(self) -> bool:
@@ -196,25 +184,18 @@ class UnionForm(Form):
         return True
 
     def write(self, value: Value, how: Writing) -> Value:
-        """See `Form`."""
-        if member := self._member_for(value):
-            return member.write(value, how)
+        """See `Form`. Take the member with the nearest class, or else the first that can."""
+        nearest = self.nearest_members(value)
+        for member in nearest or self.parts:
+            if len(nearest) == 1 or member.can_write(value):
+                return member.write(value, how)
         return super().write(value, how)  # the validation names what it is instead
 
     def read(self, value: Value, how: Reading) -> Value:
         """See `Form`."""
-        for member in self.parts:
-            if not member.is_native and member.has_read(value):
-                return member.read(value, how)
-        return value
-
-    def can_write(self, value: Value) -> bool:
-        """See `Form`."""
-        return self._member_for(value) is not None
-
-    def has_read(self, value: Value) -> bool:
-        """See `Form`."""
-        return any(each.has_read(value) for each in self.parts)
+        kind = getattr(type(value), STANDS_FOR, type(value))
+        member = self._by_wire_class.get(kind) or self._by_wire_class.get(Any)
+        return member.read(value, how) if member else value
 
     def nearest_members(self, value: object) -> list[Form]:
         """Return the members that have the class of a value, or else the nearest of its bases."""
@@ -222,10 +203,3 @@ class UnionForm(Form):
             if kind in self._by_class:
                 return self._by_class[kind]
         return []
-
-    def _member_for(self, value: Value) -> Form | None:
-        """Return the member with the nearest class, or else the first that can write a value."""
-        nearest = self.nearest_members(value)
-        if len(nearest) == 1:
-            return nearest[0]
-        return next((each for each in nearest or self.parts if each.can_write(value)), None)

@@ -9,7 +9,8 @@ reduces the value to what the annotation names.
 """
 
 import contextlib
-from collections.abc import Callable, Iterable, Sequence
+import dataclasses
+from collections.abc import Callable, Iterable, Sequence, Set
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -52,30 +53,23 @@ type Decode = Callable[[Any], Value]
 _LOCALLY = Writing(False, is_result=True, for_proxy=True)
 
 
+@dataclasses.dataclass
 class WireTypes:
     """Makes the wire types of forms for one use.
 
-    Args:
+    Attributes:
         for_unread: returns the wire type of a part that msgspec is to pass on unread.
         has_defaults: the Structs that stand in for classes have the defaults of those classes.
         requires_all: such a Struct stands in for every class, and requires all of its fields.
         describes: the types are for a JSON Schema, and read no message.
-
-    Attributes:
         stand_ins: those Structs, by class and tag. A class may contain itself.
     """
 
-    def __init__(
-        self,
-        for_unread: Callable[[Form], Hint] = lambda form: Any,
-        *,
-        has_defaults: bool = False,
-        requires_all: bool = False,
-        describes: bool = False,
-    ) -> None:
-        self.for_unread = for_unread
-        self.has_defaults, self.requires_all, self.describes = has_defaults, requires_all, describes
-        self.stand_ins: dict[object, type] = {}
+    for_unread: Callable[[Form], Hint] = lambda form: Any
+    has_defaults: bool = False
+    requires_all: bool = False
+    describes: bool = False
+    stand_ins: dict[object, type] = dataclasses.field(default_factory=dict)
 
     def of(self, form: Form) -> Hint:
         """Return the type as which msgspec reads the values of a form."""
@@ -95,6 +89,7 @@ class Form:
         is_lossless: it and all its parts are known to keep each value, or check that themselves.
         constraints: the `msgspec.Meta` of its annotation.
         classes: of the values that have exactly the annotated type.
+        wire_classes: of the values that `read` gets, by which a union finds its member.
     """
 
     def __init__(self, hint: Hint, parts: Iterable[Form] = ()) -> None:
@@ -103,6 +98,7 @@ class Form:
         self.is_native = self.is_lossless = True
         self.constraints: tuple[msgspec.Meta, ...] = ()
         self.classes: frozenset[type] = place_of(hint).classes
+        self.wire_classes: Set[object] = self.classes
 
     # -- what each kind of form defines -------------------------------------------------
 
@@ -119,8 +115,9 @@ class Form:
 
         Looking at all values of a place at once leaves most of the work to loops in C.
         """
-        is_times = not self.is_always_ready and TIMES.issuperset(map(type, values))
-        return self.is_always_ready or (is_times and have_whole_minutes(values))
+        if self.is_always_ready or not values:
+            return True
+        return self.is_native and TIMES.issuperset(map(type, values)) and have_whole_minutes(values)
 
     @cached_property
     def is_always_ready(self) -> bool:
@@ -140,10 +137,6 @@ class Form:
     def read(self, value: Value, how: Reading) -> Value:
         """Return the annotated value for a value of the wire type."""
         return value
-
-    def has_read(self, value: Value) -> bool:
-        """Return True if a value is of the wire type, and not of another member of a union."""
-        return type(value) in self.classes
 
     def complete(self, value: Value) -> Value:
         """Return a part of a result as its annotated type, for code of the program to see it."""
@@ -209,13 +202,10 @@ class Form:
     @cached_property
     def decoders(self) -> tuple[Decode, Decode]:
         """The functions that read msgpack and JSON as the wire type."""
-        wire_type = WireTypes(lambda form: msgspec.Raw if form.reads_raw else Any).of(self)
-        options: dict[str, Any] = {"type": wire_type, "dec_hook": _read_other_type}
+        wires = WireTypes(lambda form: msgspec.Raw if type(form) is PydanticForm else Any)
+        options: dict[str, Any] = {"type": wires.of(self), "dec_hook": _read_other_type}
         from_msgpack = msgspec.msgpack.Decoder(**options, ext_hook=read_extension)
         return from_msgpack.decode, msgspec.json.Decoder(**options).decode
-
-    reads_raw = False
-    """Whether `read` takes its part of the message undecoded."""
 
     @cached_property
     def from_json(self) -> Decode:
@@ -235,6 +225,10 @@ class Form:
 class AnyForm(Form):
     """The form of `Any` and `object`."""
 
+    def __init__(self, hint: Hint) -> None:
+        super().__init__(hint)
+        self.wire_classes = {Any}
+
     def outline(self) -> Hint:
         """See `Form`. msgspec allows only None beside an `object`."""
         return object
@@ -247,14 +241,6 @@ class AnyForm(Form):
         """See `Form`."""
         return write_untyped(value, how._replace(by_name=False) if how.by_name else how)
 
-    def can_write(self, value: Value) -> bool:
-        """See `Form`."""
-        return True
-
-    def has_read(self, value: Value) -> bool:
-        """See `Form`."""
-        return value is not None
-
     def complete(self, value: Value) -> Value:
         """See `Form`."""
         return value
@@ -266,6 +252,7 @@ class ConvertedForm(Form):
     def __init__(self, hint: Hint, conversion: Conversion, sent_as: Form) -> None:
         super().__init__(hint, [sent_as])
         self.is_native = False
+        self.wire_classes = sent_as.wire_classes
         self._conversion = conversion
 
     def wire_type(self, wires: WireTypes) -> Hint:
@@ -275,10 +262,6 @@ class ConvertedForm(Form):
     def outline(self) -> Hint:
         """See `Form`."""
         return self.parts[0].outline()
-
-    def are_ready(self, values: list[Value]) -> bool:
-        """See `Form`."""
-        return not values
 
     def write(self, value: Value, how: Writing) -> Value:
         """See `Form`. A value may have the type as which it is sent already."""
@@ -293,10 +276,6 @@ class ConvertedForm(Form):
         """See `Form`."""
         return self._conversion.decoded(self.parts[0].read(value, how))
 
-    def has_read(self, value: Value) -> bool:
-        """See `Form`."""
-        return self.parts[0].has_read(value)
-
 
 class PydanticForm(Form):
     """The form of an annotation that Pydantic reads, writes and checks as a whole.
@@ -304,8 +283,6 @@ class PydanticForm(Form):
     Args:
         label: names the field that has the annotation, at the start of an error's text.
     """
-
-    reads_raw = True
 
     def __init__(self, hint: Hint, label: str) -> None:
         super().__init__(hint)
@@ -334,10 +311,6 @@ class PydanticForm(Form):
     def wire_type(self, wires: WireTypes) -> Hint:
         """See `Form`."""
         return wires.for_unread(self)
-
-    def are_ready(self, values: list[Value]) -> bool:
-        """See `Form`."""
-        return not values
 
     def write(self, value: Value, how: Writing) -> Value:
         """See `Form`."""

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from libevrpc.encoding.typed.containers import ArrayForm, MapForm, TupleForm, UnionForm
+from libevrpc.encoding.typed.containers import ArrayForm, MapForm, UnionForm
 from libevrpc.encoding.typed.forms import Form
 from libevrpc.encoding.typed.problems import (
     MISSING,
@@ -121,5 +121,4 @@ class Search:
                 yield key, form.parts[1], value
         elif isinstance(form, ArrayForm):
             items = self._decode(message, type=list[msgspec.Raw])[: READ_BYTES_MAX // _PART_BYTES]
-            parts = form.parts if isinstance(form, TupleForm) else form.parts * len(items)
-            yield from zip(range(len(items)), parts, items, strict=True)
+            yield from form.paired(items)

@@ -94,16 +94,3 @@ def at[Made](key: object, function: Callable[..., Made], *arguments: object) -> 
         return function(*arguments)
     except UnfitError as error:
         raise error.within(key) from None
-
-
-def each_item[Made](
-    function: Callable[..., Made], items: Iterable[object], *arguments: object
-) -> list[Made]:
-    """Return what a function makes of each item, and add the index to the path of its error."""
-    made = []
-    try:
-        for item in items:
-            made.append(function(item, *arguments))
-    except UnfitError as error:
-        raise error.within(len(made)) from None
-    return made

@@ -17,6 +17,7 @@ from msgspec.structs import astuple
 
 from libevrpc.encoding.hints import Hint, bare, shown
 from libevrpc.encoding.typed.comparison import Comparison
+from libevrpc.encoding.typed.containers import STANDS_FOR
 from libevrpc.encoding.typed.contents import are_whole
 from libevrpc.encoding.typed.definitions import own_doc
 from libevrpc.encoding.typed.forms import Form, WireTypes, forms_in
@@ -52,7 +53,6 @@ class RecordForm(Form):
     def __init__(self, record: Record, tag: Tag | None, is_for_results: bool) -> None:
         super().__init__(record.hint)
         self.record = record
-        self.is_for_results = is_for_results
         self.is_native = tag is None
         self._tag = tag or record.tag
         self.fields: list[Field] = []
@@ -72,10 +72,10 @@ class RecordForm(Form):
         else:
             self.is_native &= not self._ignored
             self.is_lossless = not (self._ignored or record.has_post_init)
-        self._names = frozenset(record.fields)
         self._keys_with_defaults = {each.key for each in self.fields if _has_default(each)}
         if record.is_dict:
             self.classes = frozenset({dict})
+        self.wire_classes = {*self.classes, (record, self._tag)}
 
     @cached_property
     def held_by_class(self) -> dict[str, object]:
@@ -129,7 +129,7 @@ class RecordForm(Form):
             shown(record.hint),
             [(f"field{index}", Any, each) for index, each in enumerate(fields)],
             module=record.kind.__module__,
-            namespace={"__doc__": own_doc(record.kind), "identity": (record, self._tag)},
+            namespace={"__doc__": own_doc(record.kind), STANDS_FOR: (record, self._tag)},
             kw_only=True,
             tag_field=tag_field,
             tag=tag,
@@ -195,7 +195,7 @@ class RecordForm(Form):
             if type(value) not in SCALARS and not isinstance(value, Collection):
                 raise self._unexpected(value)
             return write_untyped(value, how)  # the validation names what it is instead
-        is_whole = self.is_flat and given.keys() == self._names
+        is_whole = self.is_flat and given.keys() == record.fields.keys()
         if is_whole and JSON_SCALARS.issuperset(map(type, given.values())):
             return given
         if not (self.is_native or how.in_instance) and record.has_attributes:
@@ -319,12 +319,6 @@ class RecordForm(Form):
             return self._made_as_sent(values)
         return self._made(values)
 
-    def has_read(self, value: Value) -> bool:
-        """See `Form`."""
-        if self.is_native:
-            return type(value) in self.classes
-        return getattr(type(value), "identity", None) == (self.record, self._tag)
-
     def _made(self, values: dict[str, Value]) -> Value:
         """Return an object with these fields, and with the defaults of all others."""
         fields = self.record.fields
@@ -376,27 +370,14 @@ class ParametersForm(RecordForm):
         written = {}
         for name, part in value.items():
             form = self.by_name.get(name)
-            try:
-                if form is None:
-                    part = write_untyped(part, how)
-                elif not (form.is_native and type(part) in JSON_SCALARS):
-                    part = form.checked(part, how)
-            except UnfitError as error:
-                raise error.within(name) from None
+            if form is None:
+                part = at(name, write_untyped, part, how)
+            elif not (form.is_native and type(part) in JSON_SCALARS):
+                part = at(name, form.checked, part, how)
             written[name] = part
         return written
 
     checked = write
-
-    def read(self, value: Value, how: Reading) -> Value:
-        """See `Form`."""
-        if self.is_native:
-            return value
-        found = {}
-        for (name, form), part in zip(self.by_name.items(), astuple(value), strict=True):
-            if part is not UNSET:
-                found[name] = part if form.is_native else at(name, form.read, part, how)
-        return self.record.kind(**found)
 
 
 class OpenDictForm(RecordForm):
@@ -419,10 +400,6 @@ class OpenDictForm(RecordForm):
     def read(self, value: Value, how: Reading) -> Value:
         """See `Form`."""
         return {key: at(key, form.read_plain, value[key], how) for key, form in self._paired(value)}
-
-    def has_read(self, value: Value) -> bool:
-        """See `Form`."""
-        return type(value) is dict
 
     def _paired(self, value: Mapping[str, Value]) -> Iterator[tuple[str, Form]]:
         for field in self.fields:
