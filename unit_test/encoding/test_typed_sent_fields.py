@@ -352,6 +352,17 @@ def test_enums_within_a_default_arrive_as_their_values_where_the_model_says_so(k
     assert passed(model, model(), kind).x == returned(model, model(), kind).x == [colour.value]
 
 
+def test_the_server_checks_the_containers_that_a_default_model_has_made():
+    tenants = ["client"]
+    inner = one(list[str], Field(default_factory=tenants.copy))
+    outer = one(inner, Field(default_factory=inner))
+    value = outer()
+    assert not passed(outer, value).model_fields_set
+    tenants[0] = "server"
+    with differing("it.x"):
+        passed(outer, value)
+
+
 def test_a_default_model_is_sent_if_a_factory_fills_it():
     made = iter(range(9))
     inner = one(int, Field(default_factory=lambda: next(made)))

@@ -39,21 +39,28 @@ def defaults_of(record: Record) -> dict[str, Default | None]:
 def _default_of(record: Record, field: Field) -> Default | None:
     info = pydantic_fields(record.kind).get(field.name)
     is_validated = info and (info.validate_default or record.config.get("validate_default"))
-    place = place_of(field.hint)
-    may_be_empty = not place.is_any and (place.items.members or place.keys.members)
     is_repeatable = _is_repeatable(field.factory)
-    if record.is_root_model or _reads_environment(record) or not (is_repeatable or may_be_empty):
+    is_known = is_repeatable or _is_container(field)
+    if record.is_root_model or _reads_environment(record) or not is_known:
         return None
     make = partial(_sample, record, field) if is_validated else field.make_default
     with contextlib.suppress(Exception):  # A validator or a factory may need the other fields.
         value = make()
         if not is_repeatable:  # as `lambda: []` is, whose field a partial update must not clear
             return None if value else Default(value, is_certain=False)
+        parts = list(objects_in(value))
+        unknown = [each for part in parts for each in _sent_though_unset(part)]
         # The digest of a secret would let anyone test guesses.
-        is_private = is_secret(field.hint) and value
-        if is_unchanged(value, make()) and not (is_private or _holds_varying(value)):
-            return Default(value, is_certain=not is_validated)
+        secrets = [each for each in parts if is_secret(field.hint) or is_secret(type(each))]
+        if is_unchanged(value, make()) and all(map(_is_container, unknown)) and not any(secrets):
+            return Default(value, is_certain=not (is_validated or unknown))
     return None
+
+
+def _is_container(field: Field) -> bool:
+    """Return True for a field of a list or a dict, whose factory usually makes a constant."""
+    place = place_of(field.hint)
+    return not place.is_any and bool(place.items.members or place.keys.members)
 
 
 def _reads_environment(record: Record) -> bool:
@@ -62,9 +69,9 @@ def _reads_environment(record: Record) -> bool:
 
 
 def _is_repeatable(factory: Value) -> bool:
-    """Return True for a factory that makes the same in every process."""
+    """Return True for a factory that can be expected to make the same in every process."""
     if is_model(factory) and (record := record_of(factory)):
-        return all(defaults_of(record).values())
+        return all(e or _is_container(record.fields[n]) for n, e in defaults_of(record).items())
     return factory in (None, *_EMPTY)
 
 
@@ -79,16 +86,12 @@ def _sample(record: Record, field: Field) -> Value:
     return SchemaValidator(schema).validate_json("{}")["it"]  # JSON's rules refuse some defaults.
 
 
-def _holds_varying(value: Value) -> bool:
-    """Return True if a default holds a secret, or a model whose own default must be sent."""
-    for each in objects_in(value):
-        if is_secret(type(each)) and each:
-            return True
-        if is_model(type(each)) and (record := record_of(type(each))):
-            varying = {name for name, default in defaults_of(record).items() if not default}
-            if not varying <= each.model_fields_set:
-                return True
-    return False
+def _sent_though_unset(value: Value) -> list[Field]:
+    """Return the unset fields of a model whose defaults it would send."""
+    if not (is_model(type(value)) and (record := record_of(type(value)))):
+        return []
+    sent = (name for name, default in defaults_of(record).items() if not default)
+    return [record.fields[name] for name in sent if name not in value.model_fields_set]
 
 
 def is_unchanged(value: Value, default: Value) -> bool:
