@@ -10,15 +10,8 @@ from typing import Any
 
 from msgspec import NODEFAULT
 
-from libevrpc.encoding.hints import (
-    Hint,
-    hint_or,
-    shown,
-)
-from libevrpc.encoding.typed.other_types import (
-    is_model,
-    pydantic_fields,
-)
+from libevrpc.encoding.hints import Hint, hint_or, shown
+from libevrpc.encoding.typed.other_types import is_model, pydantic_fields
 from libevrpc.encoding.typed.own_types import conversion_of
 from libevrpc.encoding.typed.places import hints_in
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of

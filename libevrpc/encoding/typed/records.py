@@ -5,19 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
 from operator import is_
 from types import get_original_bases
-from typing import (
-    Any,
-    Final,
-    Literal,
-    Never,
-    NoReturn,
-    NotRequired,
-    Required,
-    Self,
-    get_args,
-    get_origin,
-    get_type_hints,
-)
+from typing import Any, Final, Literal, Never, NoReturn, NotRequired, Required, Self, get_args
 
 import msgspec
 from msgspec import NODEFAULT
@@ -137,6 +125,7 @@ class Record:
         fields: by the names of their attributes.
         is_dict: its objects are dicts, since it is a TypedDict.
         is_array: it is sent as an array, as a NamedTuple is.
+        has_attributes: it is a dataclass or an attrs class, which hold their fields as attributes.
         unreadable: why an annotation cannot be read, which then counts as `Any`; empty: all can.
         config: that of a class of Pydantic.
         tag: the key and the value by which a Struct differs from others in a union.
@@ -144,6 +133,10 @@ class Record:
         has_newer_hints: it uses `Self`, `ReadOnly`, `closed` or a default of a type parameter,
             which msgspec does not read.
         has_post_init: making an object runs a `__post_init__`, or validators of attrs.
+        computed_fields: Pydantic's description of each, by its name.
+        model_validator_count: how many validators see the whole model.
+        looks_at_input: one of them sees the input before its fields are read.
+        has_model_serializer: a method writes the whole model.
     """
 
     def __init__(self, hint: Hint) -> None:
@@ -156,6 +149,12 @@ class Record:
         self.config: Config = {}
         if self.is_pydantic:
             self.config = getattr(kind, "model_config", getattr(kind, "__pydantic_config__", {}))
+        computed = self._decorated("computed_fields").items()
+        self.computed_fields: dict[str, FieldInfo] = {name: each.info for name, each in computed}
+        validators = self._decorated("model_validators").values()
+        self.model_validator_count = len(validators)
+        self.looks_at_input = any(each.info.mode != "after" for each in validators)
+        self.has_model_serializer = bool(self._decorated("model_serializers"))
 
         self.is_struct = hasattr(kind, "__struct_config__")
         self.is_array = issubclass(kind, tuple)
@@ -169,6 +168,8 @@ class Record:
             self.omits_defaults = options.omit_defaults
             if options.tag_field:
                 self.tag = (options.tag_field, options.tag)
+        is_other = self.is_pydantic or self.is_dict or self.is_struct or self.is_array
+        self.has_attributes = not is_other
 
         self._validated = [each for each in getattr(kind, "__attrs_attrs__", ()) if each.validator]
         self._post_init = getattr(kind, "__post_init__", getattr(kind, "__attrs_post_init__", None))
@@ -189,38 +190,10 @@ class Record:
         )
         self.fields: dict[str, Field] = {}
         for field in self._fields():
-            field_hint = _with_self(field.hint, hint)
-            if field_hint is not field.hint:
-                self.has_newer_hints = True
+            declared = _unqualified(field.hint)
+            field_hint = _with_self(declared, hint)
+            self.has_newer_hints |= field_hint is not declared
             self.fields[field.name] = dataclasses.replace(field, hint=field_hint)
-
-    @property
-    def has_attributes(self) -> bool:
-        """Whether it is a dataclass or an attrs class, which hold their fields as attributes."""
-        return not (self.is_pydantic or self.is_dict or self.is_struct or self.is_array)
-
-    @property
-    def computed_fields(self) -> dict[str, FieldInfo]:
-        """Pydantic's description of each computed field, by its name."""
-        if getattr(self.kind, "__pydantic_computed_fields__", None):
-            return dict(self.kind.__pydantic_computed_fields__)
-        return {name: each.info for name, each in self._decorated("computed_fields").items()}
-
-    @property
-    def looks_at_input(self) -> bool:
-        """Whether a validator of the whole model sees the input before its fields are read."""
-        validators = self._decorated("model_validators").values()
-        return any(each.info.mode != "after" for each in validators)
-
-    @property
-    def model_validator_count(self) -> int:
-        """How many validators see the whole model."""
-        return len(self._decorated("model_validators"))
-
-    @property
-    def has_model_serializer(self) -> bool:
-        """Whether a method writes the whole model."""
-        return bool(self._decorated("model_serializers"))
 
     def _decorated(self, group: str) -> dict[str, Any]:
         """Return the methods that have one kind of Pydantic's decorators, by their names."""
@@ -231,11 +204,8 @@ class Record:
     @cached_property
     def read_keys(self) -> frozenset[object]:
         """The keys of a map under which it looks for any of its fields."""
-        keys = set()
-        for field in self.fields.values():
-            for path in (field.read_path, *field.read_paths):
-                keys.add(path[0])
-        return frozenset(keys)
+        fields = self.fields.values()
+        return frozenset(path[0] for each in fields for path in (each.read_path, *each.read_paths))
 
     @property
     def reads_its_keys(self) -> bool:
@@ -331,41 +301,37 @@ class Record:
             self.unreadable = str(exc)
             names = zip(self.kind.__struct_fields__, self.kind.__struct_encode_fields__)  # noqa: B905
             fields = tuple(msgspec.structs.FieldInfo(name, key, Any) for name, key in names)
-        declared = self._hints([each.name for each in fields]) if self.has_newer_hints else {}
         for each in fields:
             factory = None if each.default_factory is NODEFAULT else each.default_factory
-            hint = _unqualified(declared.get(each.name, each.type))
+            hint = self._hint_of(each.name)
             yield Field(each.name, each.encode_name, hint, each.required, each.default, factory)
 
     def _dict_fields(self) -> Iterator[Field]:
-        for name, hint in self._hints(list(annotations_of(self.kind))).items():
+        for name in annotations_of(self.kind):
             # `__required_keys__` misses the qualifiers of annotations that are written as text.
-            qualifier: Hint = get_origin(hint)
+            qualifier = origin_of(hint := self._hint_of(name))
             required = qualifier is not NotRequired and name in self.kind.__required_keys__
-            yield Field(name, name, _unqualified(hint), required or qualifier is Required)
+            yield Field(name, name, hint, required or qualifier is Required)
 
     def _dataclass_fields(self) -> Iterator[Field]:
-        fields = dataclasses.fields(self.kind)
-        hints = self._hints([each.name for each in fields])
-        for each in fields:
+        for each in dataclasses.fields(self.kind):
             default = NODEFAULT if each.default is dataclasses.MISSING else each.default
             factory = None if each.default_factory is dataclasses.MISSING else each.default_factory
             required = default is NODEFAULT and factory is None
-            hint = _unqualified(hints[each.name])
+            hint = self._hint_of(each.name)
             options: Config = {"is_compared": each.compare, "is_in_init": each.init}
             yield Field(each.name, each.name, hint, required, default, factory, **options)
 
     def _tuple_fields(self) -> Iterator[Field]:
-        for name, hint in self._hints(self.kind._fields).items():
+        for name in self.kind._fields:
             default = self.kind._field_defaults.get(name, NODEFAULT)
-            yield Field(name, name, hint, default is NODEFAULT, default)
+            yield Field(name, name, self._hint_of(name), default is NODEFAULT, default)
 
     def _attrs_fields(self) -> Iterator[Field]:
         from attr import NOTHING
 
-        hints = self._hints([each.name for each in self.kind.__attrs_attrs__])
         for each in self.kind.__attrs_attrs__:
-            hint = _unqualified(hints[each.name])
+            hint = self._hint_of(each.name)
             if hint is Any and not isinstance(each.type, str | None):  # `attr.ib(type=int)`
                 hint = each.type
             required = each.default is NOTHING
@@ -374,47 +340,35 @@ class Record:
             options = {"is_compared": each.eq, "is_in_init": each.init}
             yield Field(each.name, each.name, hint, required, default, factory, **options)
 
-    def _hints(self, names: list[str]) -> dict[str, Hint]:
-        """Return the annotations of these fields, with their type variables filled in."""
+    def _hint_of(self, name: str) -> Hint:
+        """Return the annotation of a field. It is read alone, since another may be unreadable."""
         try:
-            hints = get_type_hints(self.kind, include_extras=True)
-        except _ANNOTATION_ERRORS:  # the other annotations may be readable
-            hints = {name: self._single_hint(name) for name in names}
-        return {name: self._filled_in(name, hints.get(name, Any)) for name in names}
-
-    def _single_hint(self, name: str) -> Hint:
-        try:
-            return hint_of(self.kind, name, Any)
+            return _filled_in(self.hint, name, hint_of(self.kind, name, Any))
         except UnreadableHintError as exc:
             self.unreadable = str(exc)
             return Any
 
-    def _filled_in(self, name: str, hint: Hint) -> Hint:
-        """Fill in the variables of the class that declares a field, and then those of this one."""
-        if self.is_dict:
-            return _filled_in_dict(self.hint, name, hint)
-        for owner in self.kind.__mro__:
-            if name in annotations_of(owner):
-                hint = substituted(hint, types_for(self.kind, owner))
-                break
-        return substituted(hint, _arguments_of(self.hint))
 
-
-def _filled_in_dict(owner: Hint, name: str, hint: Hint) -> Hint:
-    """Fill in the variables of a TypedDict's field. Its bases are not among `__mro__`."""
-    for base in getattr(origin_of(owner), "__orig_bases__", ()):
-        kind = origin_of(base)
-        if _is_typed_dict(kind) and name in annotations_of(kind):
-            hint = _filled_in_dict(base, name, hint)
-            break
+def _filled_in(owner: Hint, name: str, hint: Hint) -> Hint:
+    """Fill in the variables of the class that declares a field, and then those of `owner`."""
+    kind = origin_of(owner)
+    if _is_typed_dict(kind):  # Its bases are not among `__mro__`.
+        if bases := [each for each in _dict_bases(kind) if name in annotations_of(origin_of(each))]:
+            hint = _filled_in(bases[0], name, hint)
+    elif declaring := [each for each in kind.__mro__ if name in annotations_of(each)]:
+        hint = substituted(hint, types_for(kind, declaring[0]))
     return substituted(hint, _arguments_of(owner))
+
+
+def _dict_bases(kind: type) -> list[Hint]:
+    return [each for each in get_original_bases(kind) if _is_typed_dict(origin_of(each))]
 
 
 def _with_self(hint: Hint, owner: Hint) -> Hint:
     """Return a hint with a class in place of `Self`; the same object if it has no `Self`."""
     if hint is Self:
         return owner
-    origin: Hint = get_origin(hint)
+    origin = origin_of(hint)
     arguments = tuple(_with_self(each, owner) for each in get_args(hint))
     if all(map(is_, arguments, get_args(hint), strict=False)) or origin is Callable:
         return hint
@@ -435,8 +389,8 @@ def _extra_items(hint: Hint) -> Hint:
     if getattr(kind, "__closed__", None):
         return Never
     if extra is NODEFAULT or "NoExtraItems" in repr(extra):  # typing_extensions has its own
-        bases = filter(lambda each: _is_typed_dict(origin_of(each)), get_original_bases(kind))
-        extra = next((e for e in map(_extra_items, bases) if e is not NODEFAULT), NODEFAULT)
+        inherited = map(_extra_items, _dict_bases(kind))
+        extra = next((each for each in inherited if each is not NODEFAULT), NODEFAULT)
     return substituted(_unqualified(extra), _arguments_of(hint))
 
 
@@ -444,9 +398,9 @@ def _unqualified(hint: Hint) -> Hint:
     """Return the hint of a field without `Required`, `NotRequired`, `ReadOnly` and `Final`."""
     if hint is Final:
         return Any
-    origin: Hint = get_origin(hint)
+    origin = origin_of(hint)
     # The names are compared, since typing_extensions has qualifiers of its own.
-    if not isinstance(origin, type) and getattr(origin, "__name__", "") in _QUALIFIERS:
+    if get_args(hint) and not isinstance(origin, type) and origin.__name__ in _QUALIFIERS:
         return _unqualified(get_args(hint)[0])
     if hasattr(hint, "__metadata__"):  # the qualifier may be within an `Annotated`
         inner = _unqualified(hint.__origin__)
@@ -478,7 +432,7 @@ def is_serializer(mark: object) -> bool:
 
 def literals_of(hint: Hint) -> tuple[Plain, ...]:
     """Return the values of a `Literal` as they are sent; nothing for any other hint."""
-    if get_origin(bare(hint)) is not Literal:
+    if origin_of(bare(hint)) is not Literal:
         return ()
     return tuple(getattr(each, "value", each) for each in get_args(bare(hint)))
 
