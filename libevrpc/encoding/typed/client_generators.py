@@ -13,6 +13,8 @@ from typing import Any, Final
 COMPONENTS: Final = "#/components/schemas/"
 """What each reference begins with."""
 JsonSchema = dict[str, Any]
+Components = dict[str, JsonSchema]
+"""The schemas to which others refer, by their names."""
 _TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 
 
@@ -29,7 +31,31 @@ def schemas_within(schemas: list[Any]) -> Iterator[JsonSchema]:
                 left += each.get(key, {}).values()
 
 
-def adapt_for_generators(schemas: list[JsonSchema], components: dict[str, JsonSchema]) -> None:
+def references_in(schemas: list[JsonSchema]) -> Iterator[tuple[dict[str, str], str]]:
+    """Yield each reference as the dict that holds it, and its key there."""
+    for each in schemas_within(schemas):
+        if "$ref" in each:
+            yield each, "$ref"
+        given = each.get("discriminator")  # `json_schema_extra` may set it to anything
+        if isinstance(given, dict):
+            mapping = given.get("mapping", {})
+            yield from ((mapping, key) for key in mapping if isinstance(mapping[key], str))
+
+
+def referred_to(schemas: list[JsonSchema], components: Components) -> Components:
+    """Return the components that these schemas need."""
+    found = {}
+    left = list(schemas)
+    for each in left:
+        for holder, key in references_in([each]):
+            name = holder[key].removeprefix(COMPONENTS)
+            if name in components and name not in found:
+                found[name] = components[name]
+                left.append(components[name])
+    return found
+
+
+def adapt_for_generators(schemas: list[JsonSchema], components: Components) -> None:
     """Rewrite schemas, and the components to which they refer, in place."""
     every = list(schemas_within([*schemas, *components.values()]))
     members = {id(member) for each in every for member in _members_of(each)}
@@ -48,7 +74,7 @@ def adapt_for_generators(schemas: list[JsonSchema], components: dict[str, JsonSc
             each["title"] = name
 
 
-def keep_fields_optional(requests: list[JsonSchema], components: dict[str, JsonSchema]) -> None:
+def keep_fields_optional(requests: list[JsonSchema], components: Components) -> None:
     """Remove the keyword `default` where callers may omit a field, in place.
 
     openapi-typescript makes a field with that keyword required. That suits a result, and the tag
@@ -58,7 +84,8 @@ def keep_fields_optional(requests: list[JsonSchema], components: dict[str, JsonS
     every = list(schemas_within([*requests, *components.values()]))
     marks = (each.get("discriminator") for each in every)
     tags = [each.get("propertyName") for each in marks if isinstance(each, dict)]
-    sent = _ids_within(requests, components)
+    needed = referred_to(requests, components).values()
+    sent = set(map(id, schemas_within([*requests, *needed])))
     for schema in every:
         for name, field in schema.get("properties", {}).items():
             if not isinstance(field, dict) or "default" not in field:
@@ -71,17 +98,6 @@ def keep_fields_optional(requests: list[JsonSchema], components: dict[str, JsonS
                 field["description"] = (
                     f"{field.get('description', '')}\n\nDefault: `{default}`".strip()
                 )
-
-
-def _ids_within(schemas: list[JsonSchema], components: dict[str, JsonSchema]) -> set[int]:
-    """Return the ids of these schemas, and of all that they contain or refer to."""
-    found: set[int] = set()
-    left = list(schemas)
-    while left:
-        new = [each for each in schemas_within([left.pop()]) if id(each) not in found]
-        found.update(map(id, new))
-        left += [_resolved(each, components) for each in new if "$ref" in each]
-    return found
 
 
 def _members_of(schema: JsonSchema) -> list[JsonSchema]:
@@ -120,9 +136,9 @@ def _type_items(schema: JsonSchema) -> None:
         schema.setdefault("items", {})
 
 
-def _prefer_one_of(schema: JsonSchema, components: dict[str, JsonSchema]) -> None:
+def _prefer_one_of(schema: JsonSchema, components: Components) -> None:
     """Write a union of distinct members as `oneOf`; typescript-fetch merges those of `anyOf`."""
-    members = [_resolved(each, components) for each in schema.get("anyOf", ())]
+    members = [resolved(each, components) for each in schema.get("anyOf", ())]
     members = [each for each in members if each.get("type") != "null"]
     if len(members) < 2:
         return
@@ -130,7 +146,8 @@ def _prefer_one_of(schema: JsonSchema, components: dict[str, JsonSchema]) -> Non
         schema["oneOf"] = schema.pop("anyOf")
 
 
-def _resolved(schema: JsonSchema, components: dict[str, JsonSchema]) -> JsonSchema:
+def resolved(schema: JsonSchema, components: Components) -> JsonSchema:
+    """Return the schema that a reference stands for, and any other schema itself."""
     return components.get(schema.get("$ref", "").removeprefix(COMPONENTS), schema)
 
 

@@ -1,31 +1,34 @@
 """Describes hints in JSON Schema."""
 
+import contextlib
 import json
-from collections.abc import Iterator
 from datetime import datetime, time
 from enum import Enum, EnumType, Flag
-from itertools import product
 from typing import Annotated, Any, Literal
 
 import msgspec
 
-from libevrpc.encoding.hints import Hint
+from libevrpc.encoding.hints import Hint, bare
 from libevrpc.encoding.typed.builder import form_of
 from libevrpc.encoding.typed.choices import ChoiceForm
 from libevrpc.encoding.typed.client_generators import (
     COMPONENTS,
+    Components,
     JsonSchema,
     adapt_for_generators,
+    references_in,
+    referred_to,
+    resolved,
     schemas_within,
 )
-from libevrpc.encoding.typed.containers import ArrayForm, MapForm, UnionForm
+from libevrpc.encoding.typed.containers import ArrayForm
 from libevrpc.encoding.typed.contents import COLLECTIONS, holds
 from libevrpc.encoding.typed.definitions import hidden_fields
-from libevrpc.encoding.typed.forms import ConvertedForm, Form, PydanticForm, WireTypes, forms_in
-from libevrpc.encoding.typed.other_types import SCALARS, TIMES, Value, is_array
+from libevrpc.encoding.typed.forms import Form, PydanticForm, WireTypes, forms_in
+from libevrpc.encoding.typed.other_types import SCALARS, Value, is_array
 from libevrpc.encoding.typed.places import hints_in
 from libevrpc.encoding.typed.record_form import OpenDictForm, RecordForm
-from libevrpc.encoding.typed.records import Field, Record, record_of
+from libevrpc.encoding.typed.records import record_of
 
 _MODEL = "pydantic."
 """Begins the names of Pydantic's schemas, which would otherwise collide with those of msgspec."""
@@ -36,9 +39,7 @@ _VALUE_KEYS = {"default", "examples", "minimum", "maximum", "exclusiveMinimum", 
 Mode = Literal["validation", "serialization"]
 
 
-def schemas_of(
-    inputs: list[Hint], outputs: list[Hint]
-) -> tuple[list[JsonSchema], dict[str, JsonSchema]]:
+def schemas_of(inputs: list[Hint], outputs: list[Hint]) -> tuple[list[JsonSchema], Components]:
     """Return the schemas of the inputs and then the outputs, and those to which they refer.
 
     A class that is written otherwise than it is read, as with a computed field, gets a second
@@ -53,15 +54,15 @@ def schemas_of(
     written, written_components = _described([form_of(e, True) for e in hints], "serialization")
     read = read[: len(inputs)]
     written = written[len(inputs) :]
-    components = _referred_to(read, read_components)
-    written_components = _referred_to(written, written_components)
+    components = referred_to(read, read_components)
+    written_components = referred_to(written, written_components)
     # Renaming a class changes those that refer to it, so this repeats until none differs.
     while differing := [
         name for name, each in written_components.items() if components.get(name, each) != each
     ]:
         for name in differing:
             written_components[name + _OUTPUT] = written_components.pop(name)
-        for holder, key in _references_in([*written, *written_components.values()]):
+        for holder, key in references_in([*written, *written_components.values()]):
             if holder[key].removeprefix(COMPONENTS) in differing:
                 holder[key] += _OUTPUT
     components |= written_components
@@ -70,76 +71,60 @@ def schemas_of(
     return [*read, *written], components
 
 
-def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], dict[str, JsonSchema]]:
+def _described(forms: list[Form], mode: Mode) -> tuple[list[JsonSchema], Components]:
     """Return the schema of each form, and those of all classes by their names."""
     every = forms_in(*forms)
     of_parts, of_models = _by_pydantic([e for e in every if isinstance(e, PydanticForm)], mode)
     # msgspec would refuse the union of a `ChoiceForm`, so it describes each member alone.
-    choices = [each for each in every if isinstance(each, ChoiceForm)]
-    members: list[Form] = []
-    for index, choice in enumerate(choices):
-        of_parts[choice] = {_CHOICE: index}
-        members += choice.parts
-    secretive = [e for e in every if isinstance(e, RecordForm) and _with_hidden_defaults(e.record)]
-    timed = [e for e in every if isinstance(e, RecordForm) and _has_times(e.record)]
-    opened = [each for each in every if isinstance(each, OpenDictForm)]
-    members += (
-        secretive + timed + opened + [each.parts[-1] for each in opened]
-    )  # Their references lead to their schemas.
-    wires = WireTypes(
-        lambda form: Annotated[Any, msgspec.Meta(extra_json_schema=of_parts[form])],
-        has_defaults=True,
-        describes=True,
-    )
+    of_parts |= {e: {_CHOICE: index} for index, e in enumerate(every) if isinstance(e, ChoiceForm)}
+    wires = _DescribedTypes(lambda form: _with_keywords(Any, of_parts[form]), describes=True)
     schemas, components = msgspec.json.schema_components(
-        [_describable(wires.of(each)) for each in (*forms, *members)],
-        schema_hook=_other_type,
-        ref_template=COMPONENTS + "{name}",
+        map(wires.of, every), schema_hook=_other_type, ref_template=COMPONENTS + "{name}"
     )
     # `to_builtins` makes a copy that shares no part with another, so each can be changed in place.
     found, components = msgspec.to_builtins([list(schemas), components | of_models])
-    of_members = dict(zip(members, found[len(forms) :], strict=True))
-    for form in secretive:
-        name = of_members[form].get("$ref", "").removeprefix(COMPONENTS)
-        _remove_hidden_defaults(components.get(name, {}), form.record)
-    for form in opened:
-        name = of_members[form].get("$ref", "").removeprefix(COMPONENTS)
-        components.get(name, {})["additionalProperties"] = of_members[form.parts[-1]]
-    for part, schema in zip((*forms, *members), found, strict=True):
-        _format_times(part, components.get(schema.get("$ref", "").removeprefix(COMPONENTS), schema))
+    of_form = dict(zip(every, found, strict=True))
+    for form in every:
+        if isinstance(form, RecordForm):
+            _add_defaults(resolved(of_form[form], components), form)
+        if isinstance(form, OpenDictForm):
+            resolved(of_form[form], components)["additionalProperties"] = of_form[form.parts[-1]]
     for each in list(schemas_within([*found, *components.values()])):
         for key in each.keys() & _VALUE_KEYS:
             if not _is_json(each[key]):
                 del each[key]
         if _CHOICE in each:
-            each["anyOf"] = [of_members[part] for part in choices[each.pop(_CHOICE)].parts]
-    return msgspec.to_builtins(found[: len(forms)]), msgspec.to_builtins(components)
+            each["anyOf"] = [of_form[part] for part in every[each.pop(_CHOICE)].parts]
+    return msgspec.to_builtins([of_form[each] for each in forms]), msgspec.to_builtins(components)
 
 
-def _has_times(record: Record) -> bool:
-    hints = hints_in(*(each.hint for each in record.fields.values()), in_records=False)
-    return any(each is datetime or each is time for each in hints)
+class _DescribedTypes(WireTypes):
+    """Makes the types for msgspec to describe. A Struct without defaults stands in for a class."""
+
+    def of(self, form: Form) -> Hint:
+        """Return the wire type of a form, with the keywords that msgspec would leave out."""
+        wire_type, kind = form.wire_type(self), bare(form.hint)
+        if kind in (datetime, time) and all(each.tz is not False for each in form.constraints):
+            wire_type = _with_keywords(kind, {"format": "time" if kind is time else "date-time"})
+        elif isinstance(form, ArrayForm) and form.make in (set, frozenset):
+            wire_type = _with_keywords(wire_type, {"uniqueItems": True})
+        return form.constrained(wire_type)
 
 
-def _format_times(form: Form, schema: JsonSchema) -> None:
-    """Add the formats that msgspec gives only to times with `tz=True`. It follows no reference."""
-    inner: list[Any] = []  # the schemas of its last parts, since a tag may come first
-    if isinstance(form, UnionForm | ConvertedForm):
-        for pair in product(form.parts, schema.get("anyOf", [schema])):
-            _format_times(*pair)
-    elif isinstance(form, MapForm):
-        inner = [schema.get("additionalProperties")]
-    elif isinstance(form, RecordForm) and not form.record.is_array:
-        inner = [schema.get("properties", {}).get(each.key) for each in form.fields]
-    elif isinstance(form, ArrayForm | RecordForm):
-        inner = schema.get("prefixItems") or [schema.get("items")]
-    elif type(form) is Form and schema.get("type") == "string":
-        for kind in form.classes & TIMES:
-            if all(each.tz is not False for each in form.constraints):
-                schema.setdefault("format", "time" if kind is time else "date-time")
-    for part, found in zip(form.parts[::-1], inner[::-1], strict=False):
-        if found:
-            _format_times(part, found)
+def _with_keywords(hint: Hint, keywords: JsonSchema) -> Hint:
+    return Annotated[hint, msgspec.Meta(extra_json_schema=keywords)]
+
+
+def _add_defaults(schema: JsonSchema, form: RecordForm) -> None:
+    """Give the schema of a class those defaults that neither its `repr` nor their own may hide."""
+    parts = schema.get("prefixItems") or list(schema.get("properties", {}).values())
+    # The fields are the last parts, since a tag may come first.
+    for field, part in zip(reversed(form.fields), reversed(parts), strict=False):
+        if field.required or field.may_vary or field.name in hidden_fields(form.record):
+            continue
+        if not holds(default := field.make_default(), _may_hide):
+            with contextlib.suppress(TypeError):  # It holds a model, for example.
+                part["default"] = msgspec.to_builtins(default, str_keys=True)
 
 
 def _may_hide(value: Value) -> bool:
@@ -149,24 +134,9 @@ def _may_hide(value: Value) -> bool:
     return not (type(value) in (*SCALARS, *COLLECTIONS, dict) or isinstance(value, Enum))
 
 
-def _with_hidden_defaults(record: Record) -> list[Field]:
-    """Return the fields with a default that the class's `repr` or its own may hide."""
-    hidden = hidden_fields(record)
-    fields = (each for each in record.fields.values() if each.default is not msgspec.NODEFAULT)
-    return [each for each in fields if each.name in hidden or holds(each.default, _may_hide)]
-
-
-def _remove_hidden_defaults(schema: JsonSchema, record: Record) -> None:
-    """Remove those defaults from msgspec's schema of a class; from an array's, all defaults."""
-    properties = schema.get("properties", {})
-    parts = [properties.get(each.key, {}) for each in _with_hidden_defaults(record)]
-    for part in (*parts, *schema.get("prefixItems", ())):
-        part.pop("default", None)
-
-
 def _by_pydantic(
     forms: list[PydanticForm], mode: Mode
-) -> tuple[dict[Form, JsonSchema], dict[str, JsonSchema]]:
+) -> tuple[dict[Form, JsonSchema], Components]:
     """Return the schema of each form, and those of the classes in them by their names."""
     if not forms:  # Pydantic may not be installed
         return {}, {}
@@ -215,42 +185,7 @@ def _other_type(kind: type) -> JsonSchema:
     return {"description": "Any value."}
 
 
-def _describable(wire_type: Hint) -> Hint:
-    """Return a wire type, or one for any value if msgspec cannot describe it."""
-    try:
-        msgspec.json.schema(wire_type, schema_hook=_other_type)
-    except TypeError:  # msgspec writes defaults without the hook for other types
-        return Annotated[Any, msgspec.Meta(description="It has a default that JSON lacks.")]
-    return wire_type
-
-
-def _references_in(schemas: list[JsonSchema]) -> Iterator[tuple[dict[str, str], str]]:
-    """Yield each reference as the dict that holds it, and its key there."""
-    for each in schemas_within(schemas):
-        if "$ref" in each:
-            yield each, "$ref"
-        given = each.get("discriminator")  # `json_schema_extra` may set it to anything
-        if isinstance(given, dict):
-            mapping = given.get("mapping", {})
-            yield from ((mapping, key) for key in mapping if isinstance(mapping[key], str))
-
-
-def _referred_to(
-    schemas: list[JsonSchema], components: dict[str, JsonSchema]
-) -> dict[str, JsonSchema]:
-    """Return the components that these schemas need."""
-    found = {}
-    left = list(schemas)
-    for each in left:
-        for holder, key in _references_in([each]):
-            name = holder[key].removeprefix(COMPONENTS)
-            if name in components and name not in found:
-                found[name] = components[name]
-                left.append(components[name])
-    return found
-
-
-def _allow_combined_flags(components: dict[str, JsonSchema], hints: list[Hint]) -> None:
+def _allow_combined_flags(components: Components, hints: list[Hint]) -> None:
     """Describe each `Flag` as an integer. Its schema would list only the single flags."""
     enums = (each for each in hints_in(*hints) if isinstance(each, EnumType))
     flags = {each.__name__ for each in enums if issubclass(each, Flag)}
