@@ -342,9 +342,9 @@ def _is_form(written: Value, got: Plain) -> bool:
 
 def _is_stable(hint: Value, sent: Value, got: Value, field: str = "") -> bool:
     """Return True if two values, or one field of them, are serialised alike."""
-    from libevrpc.encoding.typed.models.schemas import schema_of
+    from libevrpc.encoding.typed.models.schemas import Way, schema_of
 
-    dump = partial(schema_of(hint).dumper(), include={field} if field else None)
+    dump = partial(schema_of(hint).dumper(Way.RESULT), include={field} if field else None)
     return bool(dump(sent) == dump(got))
 
 

@@ -10,6 +10,8 @@ from typing import Any
 
 type Node = dict[str, Any]
 """One part of a core schema, by which Pydantic describes a type to its compiled code."""
+type Change = Callable[[Node, Node], Node]
+"""Takes the copy of a node, which it may edit, and the original; returns the node to use."""
 
 _BOUNDS = "gt ge lt le multiple_of"
 _SIZES = "min_length max_length fail_fast"
@@ -112,8 +114,8 @@ class Tree:
             return inner[0]
         return f"{node['type']}[{', '.join(inner)}]" if inner else str(node["type"])
 
-    def rewritten(self, change: Callable[[Node, Node], Node]) -> Any:
-        """Return a copy of the schema; `change(copy, original)` returns each node of it."""
+    def rewritten(self, *changes: Change) -> Any:
+        """Return a copy of the schema in which each node has passed through these changes."""
 
         def copied(part: Any) -> Any:
             if type(part) in (list, tuple):
@@ -122,7 +124,9 @@ class Tree:
                 return {k: copied(e) for k, e in part.items()} if type(part) is dict else part
             node = {k: e if k in _NOT_SCHEMAS else copied(e) for k, e in part.items()}
             reference = {"ref": node.pop("ref")} if "ref" in node else {}
-            return change(node, part) | reference  # Other nodes then refer to a new wrapper.
+            for change in changes:
+                node = change(node, part)
+            return node | reference  # Other nodes then refer to a new wrapper.
 
         definitions = copied(list(self.definitions.values()))
         return {"type": "definitions", "schema": copied(self.root), "definitions": definitions}

@@ -5,8 +5,8 @@ Each is built when it is first needed.
 
 import enum
 from collections.abc import Callable
-from functools import cached_property, partial
-from typing import Any
+from functools import cache, cached_property, partial
+from typing import Any, cast
 
 import pydantic
 from pydantic.json_schema import GenerateJsonSchema
@@ -16,6 +16,7 @@ from libevrpc.encoding.hints import Hint
 from libevrpc.encoding.typed.models.nodes import (
     CLASSES,
     VALIDATORS,
+    Change,
     Node,
     Tree,
     body_of,
@@ -24,13 +25,12 @@ from libevrpc.encoding.typed.models.nodes import (
     read_path,
 )
 from libevrpc.encoding.typed.models.secrets import is_secret_writer, masked, revealed
-from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value
+from libevrpc.encoding.typed.other_types import Plain, Value
 from libevrpc.encoding.typed.problems import RefusedError, path_of
 from libevrpc.encoding.typed.records import kept_by_hint, literals_of, record_of, records_among
 from libevrpc.encoding.typed.untyped import write_untyped
-from libevrpc.encoding.typed.writing import Writing, unwrapped
+from libevrpc.encoding.typed.writing import Writing, Written
 
-type Change = Callable[[Node, Node], Node]
 type _Select = Callable[[type, set[str], list[type]], set[tuple[str, Value]]]
 _CONFIG: Any = {"ser_json_inf_nan": "constants"}
 """By default, Pydantic would turn infinity under `Any` into None."""
@@ -69,6 +69,7 @@ class Schema:
 
     Attributes:
         kinds: the types of its nodes.
+        validator, dumper: return what `_validator` and `_dumper` build, and keep it.
 
     Raises:
         Exception: Pydantic does not know the hint; its errors have no common base.
@@ -80,7 +81,7 @@ class Schema:
         self.tree = tree = Tree(self.adapter.core_schema)
         self.kinds = {each["type"] for each in tree.nodes}
         self.has_classes = not self.kinds.isdisjoint(("model", "dataclass"))
-        self._built: dict[object, Any] = {}
+        self.validator, self.dumper = cache(self._validator), cache(self._dumper)
 
     # -- what the schema says -----------------------------------------------------------
 
@@ -210,33 +211,18 @@ class Schema:
 
     # -- validators ---------------------------------------------------------------------
 
-    def validator(self, is_result: bool, *changes: Change) -> SchemaValidator:
+    def _validator(self, is_result: bool, *changes: Change) -> SchemaValidator:
         """Return the validator of messages, with these changes to each node."""
-        key = is_result, changes
-        if key not in self._built:
-            is_own = not changes and "generator" not in self.kinds
-            if is_own and not (is_result and any(map(_writes_other_keys, self.tree.nodes))):
-                self._built[key] = self.adapter.validator
-            else:
-                # Only this private argument keeps Pydantic from using what each class has built.
-                schema = self.for_reading(is_result, *changes)
-                self._built[key] = SchemaValidator(schema, _use_prebuilt=False)
-        found: SchemaValidator = self._built[key]
-        return found
+        has_other_keys = is_result and any(map(_writes_other_keys, self.tree.nodes))
+        if not (changes or has_other_keys or "generator" in self.kinds):
+            return cast(SchemaValidator, self.adapter.validator)
+        # Only this private argument keeps Pydantic from using what each class has built.
+        return SchemaValidator(self.for_reading(is_result, *changes), _use_prebuilt=False)
 
     def for_reading(self, is_result: bool, *changes: Change) -> Any:
         """Return the core schema of `validator`."""
-
-        def changed(node: Node, original: Node) -> Node:
-            if node["type"] == "generator":  # It would be validated only as it is used, and once.
-                node["type"] = "list"
-            if is_result:
-                node = self._read_written_keys(node, original)
-            for change in changes:
-                node = change(node, original)
-            return node
-
-        return self.tree.rewritten(changed)
+        keys = [self._read_written_keys] if is_result else []
+        return self.tree.rewritten(_without_generators, *keys, *changes)
 
     def _read_written_keys(self, node: Node, original: Node) -> Node:
         """Let a class read the keys that it writes, since a result has those of FastAPI."""
@@ -273,30 +259,21 @@ class Schema:
 
     # -- serializers --------------------------------------------------------------------
 
-    def dumper(self, way: Way = Way.RESULT, *changes: Change) -> Callable[..., Plain]:
+    def _dumper(self, way: Way, *changes: Change) -> Callable[..., Plain]:
         """Return what writes a value in JSON's types, and raises for a part of another type."""
-        if (way, changes) not in self._built:
+        schema = self.tree.rewritten(_without_generators, partial(self._for_writing, way), *changes)
+        return partial(
+            SchemaSerializer(schema, _CONFIG, _use_prebuilt=False).to_python,
+            mode="json",
+            by_alias=True,
+            exclude_unset=not (way.is_result or way is Way.AS_DICT),
+            round_trip=way not in (Way.RESULT, Way.FOR_PROXY),
+            warnings="error",
+            fallback=content_of,
+        )
 
-            def changed(node: Node, original: Node) -> Node:
-                node = self._for_writing(node, way)
-                for change in changes:
-                    node = change(node, original)
-                return node
-
-            made = SchemaSerializer(self.tree.rewritten(changed), _CONFIG, _use_prebuilt=False)
-            self._built[way, changes] = partial(
-                made.to_python,
-                mode="json",
-                by_alias=True,
-                exclude_unset=not (way.is_result or way is Way.AS_DICT),
-                round_trip=way not in (Way.RESULT, Way.FOR_PROXY),
-                warnings="error",
-            )
-        found: Callable[..., Plain] = self._built[way, changes]
-        return found
-
-    def _for_writing(self, node: Node, way: Way) -> Node:
-        untyped = _writing_with(partial(_untyped, Writing(True, way.is_result)))
+    def _for_writing(self, way: Way, node: Node, original: Node) -> Node:
+        untyped = _writing_with(partial(write_untyped, how=Writing(True, way.is_result)))
         function = node.get("serialization", {}).get("function")
         if is_secret_writer(function):
             node["serialization"] = _writing_with(masked if way.is_result else revealed)
@@ -307,9 +284,7 @@ class Schema:
             written_as = node["serialization"].get("schema", {})
             if written_as.get("type") == "any":  # `SerializeAsAny` would send the unset fields too.
                 del node["serialization"]
-        if node["type"] == "generator":
-            node["type"] = "list"
-        elif node["type"] == "any":
+        if node["type"] == "any":
             node.setdefault("serialization", untyped)
         elif node["type"] in CLASSES:
             node["config"] = _CONFIG | node.get("config", {})
@@ -405,17 +380,16 @@ def refusal(error: pydantic.ValidationError) -> RefusedError:
     return found
 
 
-def _untyped(how: Writing, value: Value) -> Value:
-    return value if type(value) in JSON_SCALARS else without_wrappers(write_untyped(value, how))
+def content_of(part: Value) -> Plain:
+    """Return the content of a `Written`; Pydantic's `fallback` for the types that it lacks."""
+    if type(part) is not Written:
+        raise ValueError(f"Unable to serialize unknown type: {type(part)}")
+    return part.plain
 
 
-def without_wrappers(written: Value) -> Value:
-    """Return what `write_untyped` has made without any `Written`, which Pydantic does not know."""
-    if type(written) is dict and not JSON_SCALARS.issuperset(map(type, written.values())):
-        return {key: without_wrappers(each) for key, each in written.items()}
-    if type(written) in (list, tuple) and not JSON_SCALARS.issuperset(map(type, written)):
-        return list(map(without_wrappers, written))
-    return unwrapped(written)
+def _without_generators(node: Node, original: Node) -> Node:
+    """Let a list stand for a generator, which would be validated only as it is used, and once."""
+    return node | {"type": "list"} if node["type"] == "generator" else node
 
 
 def _tag_fields(kind: type, names: set[str], members: list[type]) -> set[tuple[str, Value]]:
