@@ -30,7 +30,7 @@ from libevrpc.encoding.typed.other_types import (
 )
 from libevrpc.encoding.typed.own_types import conversion_for
 from libevrpc.encoding.typed.places import Place, extras_of, is_validator, place_of, places_in
-from libevrpc.encoding.typed.problems import UnfitError
+from libevrpc.encoding.typed.problems import UnfitError, at
 from libevrpc.encoding.typed.records import Field, Record, is_serializer, record_of
 from libevrpc.encoding.typed.untyped import write_untyped
 from libevrpc.encoding.typed.writing import Writing, unwrapped
@@ -242,7 +242,8 @@ class Comparison:
         for field, place in places_in(record):
             key, *deeper = field.read_path
             if not deeper and key in sent and field.is_in_init and not field.is_excluded:
-                self._at(key, sent[key], held(got, field.name, None), place, _Seen.NO_CLASS)
+                part = held(got, field.name, None)
+                at(key, self._compare, sent[key], part, place, _Seen.NO_CLASS)
 
     def _of_sequences(
         self, sent: Sequence[Value], got: Sequence[Value], place: Place, seen: _Seen
@@ -255,7 +256,7 @@ class Comparison:
             if sent == got or (is_close and is_close(sent, got)):
                 return None
         for index, (one, other) in enumerate(zip(sent, got, strict=True)):
-            self._at(index, one, other, place.item(index), seen)
+            at(index, self._compare, one, other, place.item(index), seen)
         return None
 
     def _of_maps(
@@ -270,10 +271,10 @@ class Comparison:
         else:  # a key that was converted has kept its position
             values = list(got.values())
             for one, other in zip(sent, got, strict=True):
-                self._at(one, one, other, place.keys, seen)
+                at(one, self._compare, one, other, place.keys, seen)
         if not (self._allows_rounding and rounding.are_vectors_close(sent.values(), values)):
             for (key, one), other in zip(sent.items(), values, strict=True):
-                self._at(key, one, other, place.entry(key), seen)
+                at(key, self._compare, one, other, place.entry(key), seen)
         return None
 
     def _of_sets(self, sent: Set[Value], got: Set[Value], place: Place, seen: _Seen) -> None:
@@ -286,12 +287,6 @@ class Comparison:
                 self._compare(item, equals[item], place.items, seen)
             elif not any(self.are_equal(item, each, place.items) for each in others):
                 self._changed(seen)
-
-    def _at(self, key: object, sent: Value, got: Value, place: Place, seen: _Seen) -> None:
-        try:
-            self._compare(sent, got, place, seen)
-        except UnfitError as error:
-            raise error.within(key) from None
 
     def _changed(self, seen: _Seen) -> None:
         """Refuse another value, unless only the receiver validates it."""

@@ -6,6 +6,7 @@ Each is built when it is first needed.
 import enum
 from collections.abc import Callable
 from functools import cache, cached_property, partial
+from operator import is_none
 from typing import Any, cast
 
 import pydantic
@@ -303,11 +304,11 @@ class Schema:
             inner = field["schema"]
             is_unfit = inner.get("default", 0) is None and not self._takes_none(inner["schema"])
             if is_unfit and way not in (Way.RESULT, Way.AS_DICT):  # as in `size: int = None`
-                field.setdefault("serialization_exclude_if", _is_none)
+                field.setdefault("serialization_exclude_if", is_none)
             if way.is_result or way is Way.AS_DICT:
                 continue
             field["serialization_alias"] = read_path(name, field, owner)[0]
-            if field.get("serialization_exclude_if") is not _is_none:
+            if field.get("serialization_exclude_if") is not is_none:
                 field.pop("serialization_exclude_if", None)
             if inner["type"] != "default" or (record and record.fields[name].is_tag):
                 field.pop("serialization_exclude", None)
@@ -415,10 +416,6 @@ def _writing_with(function: Callable[[Value], Value]) -> Node:
 
 def _with_keys(data: Plain, keys: dict[str, str]) -> Plain:
     return {keys.get(key, key): each for key, each in data.items()} if type(data) is dict else data
-
-
-def _is_none(value: Value) -> bool:
-    return value is None
 
 
 def _writes_other_keys(node: Node) -> bool:
