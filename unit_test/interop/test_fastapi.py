@@ -159,9 +159,9 @@ def test_a_result_is_the_json_of_fastapi(seed):
             for proxy in both.proxies:
                 try:
                     found = proxy.give()
-                except libevrpc.RpcError as error:  # `Cents` changes again at each writing.
+                except libevrpc.RpcError as error:  # `Cents` and an empty card change again.
                     assert "would arrive changed" in error.text  # noqa: PT017
-                    assert re.search(r"\d\.\d", text)
+                    assert re.search(r'\d\.\d|"\*"', text)
                 else:
                     assert state_of(found, {"token"}) == state_of(read, {"token"})
 

@@ -25,6 +25,7 @@ from libevrpc.encoding.typed.other_types import (
     Plain,
     Value,
     in_whole_minutes,
+    is_locked,
     is_model,
     is_secret,
 )
@@ -185,7 +186,7 @@ class Comparison:
         return None
 
     def _of_secrets(self, sent: Value, got: Value, seen: _Seen) -> None:
-        is_masked = hasattr(got, "is_masked") or got.get_secret_value() in MASKS
+        is_masked = is_locked(got) or got.get_secret_value() in MASKS
         if not (is_masked and self._how.is_result):
             self._compare(sent.get_secret_value(), got.get_secret_value(), NOWHERE, seen)
 

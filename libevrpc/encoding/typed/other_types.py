@@ -93,6 +93,11 @@ def is_secret(value: object) -> bool:
     )
 
 
+def is_locked(secret: object) -> bool:
+    """Return True for a secret of a result that refuses to be read, since it has only its mask."""
+    return "get_secret_value" in vars(secret)
+
+
 def open_variables(kind: Hint) -> tuple[Hint, ...]:
     """Return the type variables of a generic model, which Python's substitution does not reach."""
     if not is_model(kind):

@@ -19,6 +19,7 @@ from libevrpc.encoding.typed.other_types import (
     have_whole_minutes,
     in_whole_minutes,
     is_array_value,
+    is_locked,
     is_model,
     is_secret,
     simplified,
@@ -156,7 +157,7 @@ def _outer_layer(value: Value, how: Writing) -> Value:
     if isinstance(value, UUID | Ext | Written) or is_array_value(value):
         return value
     if is_secret(value) and not how.is_result:
-        if hasattr(value, "is_masked"):
+        if is_locked(value):
             raise unsendable("a secret from a result has only its mask; replace it or leave it out")
         return write_untyped(value.get_secret_value(), how)
     if record := record_of(kind):
