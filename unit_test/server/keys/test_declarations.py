@@ -105,7 +105,7 @@ KEYS = [
     (dict[str, str], "given.user", {"user": "ada"}, "ada"),
     (Pair, "given.order.user", Pair(Order("ada")), "ada"),
     (Renamed, "given.user_id", Renamed(UUID(int=7)), UUID(int=7)),
-    (Login, "given.user", Login.model_construct(user="ADA"), "ada"),
+    (Login, "given.user", {"user": "ADA"}, "ada"),
 ]
 
 
