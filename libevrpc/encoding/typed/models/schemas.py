@@ -273,6 +273,16 @@ class Schema:
             fallback=content_of,
         )
 
+    def exact_serializer(self, way: Way) -> SchemaSerializer:
+        """Return what writes a model as `dumper` does, or None if a part has another type.
+
+        A union notices that without the option `warnings`, which costs a sixth of a small call.
+        """
+        schema = self.tree.rewritten(partial(self._for_writing, way))
+        otherwise = {"type": "any", "serialization": _writing_with(lambda value: None)}
+        schema["schema"] = {"type": "union", "choices": [schema["schema"], otherwise]}
+        return SchemaSerializer(schema, _CONFIG, _use_prebuilt=False)
+
     def _for_writing(self, way: Way, node: Node, original: Node) -> Node:
         untyped = _writing_with(partial(write_untyped, how=Writing(True, way.is_result)))
         function = node.get("serialization", {}).get("function")
