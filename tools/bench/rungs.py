@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -174,6 +175,7 @@ BESIDE_RUST = {
 }
 TYPED = {
     "fastapi": Rung("that dataclass by FastAPI and httpx", server="fastapi", client="httpx"),
+    "proxy-model": Rung("`proxy` with a model of Pydantic", "typed model", "proxy"),
     "rows": Rung(f"typed service, a reply of {ROWS} dataclasses", "typed rows", "rows"),
     "rows-interceptor": Rung("the same, intercepted", "typed rows interceptor", "rows"),
     "proxy-bytes": Rung("typed service, --bytes as bytes", "typed bytes", "proxy-bytes"),
@@ -251,8 +253,11 @@ def shared_settings(rung: Rung) -> dict[str, Any]:
     return settings
 
 
+@cache
 def echoed_type(rung: Rung) -> Any:
     """Return the type of the value that a typed service or FastAPI echoes."""
+    if "model" in rung:
+        return importlib.import_module("pydantic").create_model("Order", **Order.__annotations__)
     if "array" in rung:
         return importlib.import_module("numpy").ndarray
     return bytes if "bytes" in rung else Order
@@ -592,6 +597,8 @@ def proxy_load(rung: Rung, client: Any, work: Work) -> Load:
     if "rows" in rung:
         return lambda count: [shop.rows()[ROWS - 1] for _ in range(count)]
     value: Any = work.text.encode() if "bytes" in rung else Order(work.text, 3, 1.5)
+    if "model" in rung:
+        value = echoed_type(rung)(**vars(value))
     if "array" in rung:
         value = importlib.import_module("numpy").ones(len(work.text) // 4, "float32")
 
@@ -599,10 +606,16 @@ def proxy_load(rung: Rung, client: Any, work: Work) -> Load:
         for _ in range(count):
             assert shop.echo(value) == value
 
+    def by_its_fields(count: int) -> None:  # a model compares more slowly than a dataclass
+        for _ in range(count):
+            assert vars(shop.echo(value)) == vars(value)
+
     def by_its_end(count: int) -> None:  # numpy compares at another speed than bytes
         for _ in range(count):
             assert shop.echo(value)[len(value) - 1] == value[-1]
 
+    if "model" in rung:
+        return by_its_fields
     return whole if isinstance(value, Order) else by_its_end
 
 
