@@ -8,7 +8,6 @@ msgspec writes a value by its own class, whatever the annotation says. So before
 reduces the value to what the annotation names.
 """
 
-import contextlib
 import dataclasses
 from collections.abc import Callable, Iterable, Sequence, Set
 from functools import cached_property
@@ -162,10 +161,14 @@ class Form:
                 raise unfit_for(exc) from exc
             return written  # The server refuses it too, and lists all invalid fields.
         # Then `got` holds all of its message, and equal messages have equal keys.
-        is_known = self.is_native and not (how.is_result or how.is_json)
+        is_known = self.is_native and not (how.is_result or (how.is_json and self._has_maps))
         if not (is_known and self.are_ready([got]) and to_bytes(got, how.is_json) == message):
             Comparison(how).compare(value, got, place_of(self.hint))
         return written
+
+    @cached_property
+    def _has_maps(self) -> bool:
+        return any(dict in each.classes for each in forms_in(self))
 
     def sealed(self, value: Value, how: Writing) -> Value:
         """Do `write`, unless the value is ready as it is. A result is also validated."""
@@ -174,10 +177,12 @@ class Form:
         except RecursionError:  # msgspec gets deeper, and reports it if the value is too deep
             is_ready = self.is_native
         if is_ready:
-            with contextlib.suppress(*WRITE_ERRORS):  # `write` converts, omits or names that part
+            try:
                 if how.is_result:
                     return self._validated(value, how)
                 return Written(to_builtins(value, how.is_json))
+            except WRITE_ERRORS:  # `write` converts, omits or names that part
+                pass
         written = self.write(value, how)
         return self._validated(written, how) if how.is_result else written
 

@@ -1,7 +1,7 @@
 """The quickest ways to write and read the usual values: one function for each hint.
 
 A shortcut reports no error. If it raises one of `ERRORS`, the form takes the value and names the
-field. So it must not run a validator, or use up an iterator.
+field. So it must not run code of the program, or use up an iterator.
 """
 
 from collections.abc import Callable
@@ -24,14 +24,16 @@ type Step = Callable[[Value], Plain]
 type Writer = Callable[[Value], bytes]
 
 
-def _is_direct(form: Form) -> bool:
+def _is_direct(form: Form, is_result: bool = False) -> bool:
     """Return True if msgspec's encoder alone is right and quick for exactly the annotated classes.
 
     It would write a datetime without its offset, and a result's bytes would be copied twice more.
     """
     forms = forms_in(form)
     kinds = {kind for each in forms for kind in each.classes}
-    if kinds & {*BYTES, *TIMES, Any, object} or any(map(is_array, kinds)):
+    if kinds & {*TIMES, Any, object} or any(map(is_array, kinds)):
+        return False
+    if is_result and not kinds.isdisjoint(BYTES):
         return False
     needs_writing = any(isinstance(each, RecordForm) and each.needs_writing for each in forms)
     return form.is_native and form.is_lossless and not needs_writing
@@ -78,9 +80,13 @@ def _step(form: Form) -> Step | None:
 def result_writer(form: Form, is_json: bool, for_proxy: bool) -> Writer | None:
     """Return what validates a result and writes its message; None if there is no shortcut."""
     if not is_json and isinstance(form, PydanticForm) and _is_lossless_model(form):
+        if "computed-field" in form.adapter.schema.kinds:  # It may raise anything.
+            return None
         dump = form.adapter.shortcut(for_proxy)
         return lambda value: pack(dump(value))
-    if not (_is_direct(form) and (decode := _strict_decoder(form))):
+    if not is_json and form.hint is bytes:
+        return _pack_bytes
+    if not (_is_direct(form, is_result=True) and (decode := _strict_decoder(form))):
         return None
     if not is_json:
         return lambda value: pack(decode(pack(value)))
@@ -89,6 +95,12 @@ def result_writer(form: Form, is_json: bool, for_proxy: bool) -> Writer | None:
         return None  # Only the forms spell keys, and refuse equal ones.
     has_floats = any(float in each.classes for each in forms)
     return lambda value: json_of(decode(pack(value)), has_floats)
+
+
+def _pack_bytes(value: Value) -> bytes:
+    if type(value) is not bytes:
+        raise TypeError
+    return pack(value)
 
 
 @lru_cache(maxsize=KEPT_MAX)
