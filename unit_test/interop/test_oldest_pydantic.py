@@ -136,7 +136,7 @@ def test_a_model_arrives_with_its_set_fields(shop, served):
     assert served.client.call("Shop.order", order)["size"] == 2
     for found in seen.pop(), seen.pop():
         assert found == order
-        assert found.model_fields_set == order.model_fields_set | {"created"}  # from a factory
+        assert found.model_fields_set == order.model_fields_set | {"id", "created"}  # of factories
         assert [e.model_fields_set for e in found.lines] == [e.model_fields_set for e in lines]
 
 
