@@ -13,6 +13,8 @@ import libevrpc
 from libevrpc import RpcClient, RpcError, testing
 from libevrpc.call.contract import contract_of
 from libevrpc.call.defaults import TABLE_CHARACTERS_MAX, Defaults
+from libevrpc.protocols.engine import head_with_types
+from libevrpc.protocols.events import Head
 from unit_test.support.codecs import BOTH, crossed, one
 
 pytestmark = pytest.mark.live
@@ -357,3 +359,11 @@ def test_a_result_may_have_a_type_that_no_proxy_could_read(call):
 @BOTH
 def test_a_result_without_similar_members_is_read_as_its_class(call, kind):
     assert call("Cashier.money", content_type=kind, result=Money) == Money(amount=1)
+
+
+def test_a_shared_head_gets_the_types_without_being_changed():
+    head = Head("Shop", "order", 1001)
+    typed = head_with_types(head, "names:table")
+    assert (typed.name, typed.content_type) == (head.name, 1001)
+    assert (typed.content_type.wishes, typed.content_type.defaults) == ("names", "table")
+    assert type(head.content_type) is int
