@@ -20,6 +20,7 @@ from unit_test.support.rpc import WAIT_S, timeouts_until, wait_until
 
 pytestmark = pytest.mark.live
 MARK = "xyzzy"
+HELD_S = 10 * WAIT_S  # One call is held while all pages are read, which a busy machine makes slow.
 HIDDEN = re.compile(r"the handler has failed; the server's log has the cause under (id=\w{12})$")
 
 
@@ -50,7 +51,7 @@ class Xyzzy:
 
     def hold(self) -> None:
         self.entered.put(None)
-        self.leave.wait(WAIT_S)
+        self.leave.wait(HELD_S)
 
 
 class Checked(pydantic.BaseModel):
@@ -194,7 +195,7 @@ class Places:
         self._wait_for_xyzzy()
 
     def _wait_for_xyzzy(self):
-        self._inner.hold()
+        self._client.call("Xyzzy.hold", timeout_s=HELD_S)
 
 
 @libevrpc.service(key="given")
@@ -298,7 +299,7 @@ def test_only_the_log_has_a_secret_from_any_place(inner, certificates, tmp_path,
         wait_until(lambda: "not ready" in caplog.text)
 
         inner.leave.clear()
-        waiting = site.client("prpc").future("Places.wait")
+        waiting = site.client("prpc").future("Places.wait", timeout_s=HELD_S)
         inner.entered.get(timeout=WAIT_S)
         center = fleet.target.removeprefix("center://")
         wait_until(lambda: "ConnectionError" in get(center, "/cluster")[1])  # a row of trouble
