@@ -58,8 +58,7 @@ def restart_as_parent(command: Command, parts: ServerParts, probe_fds: Sequence[
             for descriptor in open_descriptors() - command.descriptors:
                 with contextlib.suppress(OSError):  # A library in C may have left one inheritable.
                     os.set_inheritable(descriptor, descriptor in probe_fds)
-            for which in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
-                signal.setitimer(which, 0.0)  # execve(2) keeps the timers, but not their handlers.
+            _stop_timers()
             os.chdir(command.folder)
             environment = command.environment | {_VARIABLE: json.dumps(handover)}
             os.execve(command.words[0], command.words, environment)
@@ -76,6 +75,15 @@ def restart_as_parent(command: Command, parts: ServerParts, probe_fds: Sequence[
     logging.shutdown()
     flush_files()
     execute()
+
+
+def _stop_timers() -> None:
+    """Stop the program's timers. execve(2) keeps them and their pending signals, but no handler."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    for which in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
+        signal.setitimer(which, 0.0)
+    # Unblocking delivers a pending signal to this thread at once; see sigprocmask in POSIX.
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _settings_of(parts: ServerParts) -> dict[str, Any]:
