@@ -285,7 +285,7 @@ def test_a_done_callback_from_outside_of_the_stop_hooks_ends_no_lifespan():
 
 
 @pytest.mark.parametrize("who", ["handler", "start hook"])
-def test_the_server_goes_on_after_all_tasks_were_cancelled(who, caplog):
+def test_the_server_stops_in_order_after_all_tasks_were_cancelled(who, caplog):
     class Late(Owner):
         @on_start
         async def open(self):
@@ -294,10 +294,12 @@ def test_the_server_goes_on_after_all_tasks_were_cancelled(who, caplog):
     events = []
     with server_of([Pair(events), Lifespan(events)]) as server, server:
         if who == "start hook":
-            server.add_object(Late(events))
+            with contextlib.suppress(libevrpc.UsageError):  # The stop may have begun already.
+                server.add_object(Late(events))
         else:
             with RpcClient(server.address) as client:
                 client.call("Owner0.cancel_others")
+        assert server.wait(WAIT_S)
         assert "lifespan has ended before its server" in caplog.text
     assert events == ["Pair"]
 
