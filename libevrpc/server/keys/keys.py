@@ -18,6 +18,7 @@ from libevrpc.server.keys.handover import LOOK_S
 from libevrpc.server.keys.monitoring import key_metrics, key_tables
 from libevrpc.server.keys.per_key import PerKey
 from libevrpc.server.keys.service import KeyedService, unowned_text
+from libevrpc.server.keys.values import OWN_STATE, KeyCount
 from libevrpc.server.services.methods import MethodEntry
 from libevrpc.server.waiting import InterruptibleEvent
 
@@ -44,6 +45,9 @@ class Keys:
 
     Args:
         wait_for: see `Slots`.
+
+    Attributes:
+        lost: how many values the stop has dropped with unsaved changes. `close` sets it.
     """
 
     def __init__(
@@ -57,6 +61,8 @@ class Keys:
         self._wait_for = wait_for
         self._served: dict[str, _Served] = {}  # replaced, never changed
         self._address: str | None = None  # set at the start
+        self._abandoned_before_stop: int | None = None
+        self.lost = 0
 
     def owners(self) -> tuple[KeyedService, ...]:
         """Return the services whose slots the centers assign. Thread-safe."""
@@ -157,6 +163,8 @@ class Keys:
 
     def _start(self, served: _Served, address: str) -> None:
         service = served.service
+        if served.has_state and not service.slots.spill:
+            service.slots.state_id = OWN_STATE
         if (reason := self._why_unowned()) or service.slots.spill:
             service.start_unowned(reason)
         elif not address:
@@ -178,6 +186,7 @@ class Keys:
 
     def hand_over(self, drain_s: float, hurry: InterruptibleEvent) -> None:
         """Give up the slots that centers have assigned. The server no longer wants them."""
+        self._note_stop()
         self._hand_over(self.owners(), drain_s, hurry, self._policy.stop_notice.set)
 
     def refuse_waiting(self) -> None:
@@ -188,10 +197,21 @@ class Keys:
     def close(self, drain_s: float, hurry: InterruptibleEvent) -> None:
         """Save the remaining values after the last call, and end all threads."""
         services = self._services()
+        before = self._note_stop()
         self._hand_over(services, drain_s, hurry)
-        self._served = {}
         for service in services:
             service.close()
+        self.lost = self._count_abandoned() - before
+        self._served = {}
+
+    def _note_stop(self) -> int:
+        """Return how many values were abandoned before the stop began."""
+        if self._abandoned_before_stop is None:
+            self._abandoned_before_stop = self._count_abandoned()
+        return self._abandoned_before_stop
+
+    def _count_abandoned(self) -> int:
+        return sum(each.slots.counts[KeyCount.KEYS_ABANDONED] for each in self._services())
 
     def _hand_over(
         self,

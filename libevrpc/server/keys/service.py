@@ -63,7 +63,7 @@ class KeyedService:
 
     def start_alone(self) -> None:
         """Own all keys. The clock gives a later process, or centers, a larger fence."""
-        self.slots.fences = [unix_us()] * KEY_SLOTS
+        self.slots.fences = [max(unix_us(), self.slots.fence_min)] * KEY_SLOTS
 
     def start_unowned(self, reason: str) -> None:
         """Run all calls that arrive; `hold` refuses with the reason, unless the key may spill."""
@@ -167,8 +167,7 @@ class KeyedService:
                 report = self.handover.drop_all("the stop was cut short")
             report()
         self.detours.finish(_JOIN_S)
-        self.slots.loads.close()
-        self.slots.saves.close()
+        self.slots.close()
         if self.detours.forwarder is not None:
             self.detours.forwarder.close()
 

@@ -24,6 +24,9 @@ log = get_logger(__name__)
 UNOWNED = -1
 """In place of a fence: calls run here, but no rule makes this server the only one for the key."""
 
+OWN_STATE = "own"
+"""See `Slots.state_id`."""
+
 SAVE_AGAIN_S = 0.5
 """The pause after a failed save."""
 
@@ -62,6 +65,10 @@ class Slots:
         discarded: values whose last reference is dropped without the lock, since a destructor is
             code of the program, and may be slow.
         why_unowned: why the fences are `UNOWNED`, if the service may not spill.
+        state_id: where its values are kept: the id of a database, `OWN_STATE` for any other
+            `PerKey`, and empty if it shows none or may spill. It is set before the start.
+        fence_min: the lowest fence that its database accepts at the start.
+        may_save: returns False while a pause may have got this server removed.
         counts: of each `KeyCount`, since the start.
     """
 
@@ -83,6 +90,9 @@ class Slots:
         self.values: dict[object, Values] = {}
         self.discarded: list[object] = []
         self.why_unowned = ""
+        self.state_id = ""
+        self.fence_min = 1
+        self.may_save: Callable[[], bool] = lambda: True
         self.counts = Counter[KeyCount]()
         self.loads = Jobs("libevrpc-load", LOADS_MAX)
         self.saves = Jobs("libevrpc-save", SAVES_MAX)
@@ -102,6 +112,11 @@ class Slots:
         """Let a thread of the saves drop the `discarded` values."""
         if self.discarded:
             self.saves.run(self.discarded.clear)
+
+    def close(self) -> None:
+        """End the threads. Not under `lock`."""
+        self.loads.close()
+        self.saves.close()
 
 
 class Holder(Protocol):
