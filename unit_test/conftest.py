@@ -20,6 +20,7 @@ pytest_plugins = [
     "unit_test.support.sample",
     "unit_test.support.services",
     "unit_test.support.browser",  # uses support.services
+    "unit_test.support.databases",  # uses support.services
     "unit_test.support.skips",
     "unit_test.support.speed",
     "unit_test.support.type_checks",

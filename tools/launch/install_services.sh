@@ -14,8 +14,8 @@ packages=(
   libprotobuf-dev
   libzookeeper-mt-dev   # its registry
   golang-go             # TinyRPC's peer in Go: unit_test/interop/go (70 MB to load, 450 MB on disk)
-  mariadb-server-core   # the database of Lars: unit_test/lars, tools/bench/lars.py
-  postgresql            # the database of the recipes: unit_test/docs/test_recipes.py
+  mariadb-server-core   # the database of Lars and of stored values: unit_test/lars, unit_test/server/keys
+  postgresql            # the database of the recipes and of stored values: unit_test/docs, unit_test/server/keys
   postgresql-common     # named so that its units are disabled
   musl-tools            # builds the data plane against musl: tools/checks/test_plane.sh
   openssl               # the commands of the manual: unit_test/docs

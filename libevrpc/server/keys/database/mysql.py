@@ -1,0 +1,178 @@
+"""The statements for MySQL and MariaDB.
+
+Texts and bytes are sent in Base64, which no SQL mode or character set changes. Escapes or hex
+digits could double a commit, beyond MariaDB's default `max_allowed_packet` of 16 MiB.
+"""
+
+import socket
+from base64 import b64encode
+from collections.abc import Iterable, Sequence
+from typing import Any
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+import pymysql
+
+from libevrpc.server.keys.database.rules import (
+    FORMAT_VERSION,
+    KEY_BYTES_MAX,
+    WAIT_S,
+    Connection,
+    DatabaseError,
+    Fences,
+    Key,
+    Loaded,
+    RefusedError,
+    Row,
+)
+
+_TEXTS = "user", "password", "unix_socket", "ssl_ca", "ssl_cert", "ssl_key", "ssl_key_password"
+_FLAGS = "ssl_disabled", "ssl_verify_cert", "ssl_verify_identity"
+"""With `_TEXTS`, the arguments of PyMySQL that a URL's query may have."""
+_BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
+_SESSION = (
+    "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
+    f"""SET sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_select_limit = {2**63},
+    innodb_lock_wait_timeout = {WAIT_S}, lock_wait_timeout = {WAIT_S}""",
+)
+_TABLES = (
+    """libevrpc_fences (
+    service VARBINARY(1024), slot INT, fence BIGINT NOT NULL, run BIGINT NOT NULL,
+    PRIMARY KEY (service, slot))""",
+    f"""libevrpc_values (
+    service VARBINARY(1024), name VARBINARY(255), `key` VARBINARY({KEY_BYTES_MAX}),
+    value MEDIUMTEXT NOT NULL, PRIMARY KEY (service, name, `key`))""",
+    "libevrpc_store (version INT PRIMARY KEY, id CHAR(32) NOT NULL)",
+)
+_TABLE_OPTIONS = "ENGINE = InnoDB ROW_FORMAT = DYNAMIC CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
+# The assignments run from left to right, so the first one sees the old fence.
+_RAISE = """
+INSERT INTO libevrpc_fences (service, run, slot, fence) VALUES {} ON DUPLICATE KEY UPDATE
+run = IF((fence, run) < (VALUES(fence), VALUES(run)), VALUES(run), run),
+fence = GREATEST(fence, VALUES(fence))"""
+_FENCES = "SELECT slot, fence FROM libevrpc_fences WHERE service = {} AND run = {} AND slot IN ({})"
+_READ = """
+SELECT name, `key`, CAST(value AS BINARY) FROM ({}) AS asked STRAIGHT_JOIN libevrpc_values
+FORCE INDEX (PRIMARY) ON service = {} AND name = asked.n AND `key` = asked.k"""
+# If an operator has added a unique index, the duplicate may be another key's row. NULL then has the
+# statement refused.
+_WRITE = """
+INSERT INTO libevrpc_values (service, name, `key`, value)
+SELECT own.service, n, k, CONVERT(v USING utf8mb4)
+FROM ({}) AS given STRAIGHT_JOIN libevrpc_fences AS own FORCE INDEX (PRIMARY)
+ON own.service = {} AND own.run = {} AND own.slot = given.s AND own.fence = given.f
+LOCK IN SHARE MODE
+ON DUPLICATE KEY UPDATE value = IF(
+    (libevrpc_values.service, name, `key`) = (VALUES(service), VALUES(name), VALUES(`key`)),
+    VALUES(value), NULL)"""
+_REFUSALS = "01", "02", "22", "23", "45"
+"""The classes of SQLSTATE for bad data, constraints and the SIGNAL of a trigger."""
+_REFUSALS_WITHOUT_CLASS = 1366, 1644, 3819
+"""A wrong value for a column, any SIGNAL, and a CHECK constraint of MySQL."""
+
+
+def _literal(data: bytes) -> str:
+    return f"FROM_BASE64('{b64encode(data).decode()}')"
+
+
+def _table(rows: Iterable[str]) -> str:
+    """Return a query for the given rows. The two systems spell a list of VALUES differently."""
+    return " UNION ALL ".join(f"SELECT {row}" for row in rows)
+
+
+def _options(url: str) -> dict[str, Any]:
+    """Return the arguments of PyMySQL for a URL."""
+    try:
+        parts = urlsplit(url)
+        options: dict[str, Any] = {
+            "host": parts.hostname or "localhost",
+            "port": parts.port or 3306,
+            "user": unquote(parts.username or ""),
+            "password": unquote(parts.password or ""),
+            "database": unquote(parts.path[1:]),
+        }
+        for name, value in parse_qsl(parts.query.replace("+", "%2B"), strict_parsing=True):
+            if name in _TEXTS:
+                options[name] = value
+            elif name != "charset":  # Other programs that share the URL may need it.
+                options[_FLAGS[_FLAGS.index(name)]] = _BOOLEANS[value.lower()]
+    except KeyError, ValueError:  # The text may quote the password.
+        known = f"{', '.join(_TEXTS)}, and with true or false {', '.join(_FLAGS)}"
+        raise DatabaseError(
+            f"it must have one host and port, and its options are {known}"
+        ) from None
+    # PyMySQL would check nothing with only a CA, and no name without a CA.
+    if "ssl_ca" in options:
+        options.setdefault("ssl_verify_identity", options.setdefault("ssl_verify_cert", True))
+    elif options.get("ssl_verify_identity"):
+        raise DatabaseError("its option ssl_verify_identity needs ssl_ca")
+    return options | {"password": options["password"].encode()}  # PyMySQL would take Latin-1.
+
+
+class _Mysql(Connection):
+    def __init__(self, url: str, service: str, run: int) -> None:
+        self._service, self._run = _literal(service.encode()), run
+        options = _options(url)
+        # With timeouts the socket is non-blocking, as `twin` needs.
+        options |= dict.fromkeys(("read_timeout", "write_timeout"), 2 * WAIT_S)
+        try:
+            self._driver = pymysql.connect(charset="utf8mb4", autocommit=True, **options)
+        except (pymysql.Error, OSError, RuntimeError, ValueError) as exc:
+            raise DatabaseError(str(exc)) from None
+        own = self._driver._sock  # type: ignore[attr-defined]  # noqa: SLF001  # It has no public name.
+        self.twin = socket.socket(fileno=socket.dup(own.fileno()))
+        self.twin.setblocking(False)
+        try:
+            for statement in _SESSION:
+                self.query(statement)
+        except DatabaseError:
+            self.close()
+            raise
+
+    def query(self, statement: str) -> Sequence[Any]:
+        try:
+            with self._driver.cursor() as cursor:
+                cursor.execute(statement)
+                return cursor.fetchall()
+        except pymysql.Error as exc:
+            code, state = exc.args[0], getattr(exc, "sqlstate", None) or ""
+            if state.startswith(_REFUSALS) or code in _REFUSALS_WITHOUT_CLASS:
+                # The message may quote the value.
+                raise RefusedError(f"error {code} (SQLSTATE {state})") from None
+            raise DatabaseError(str(exc)) from None
+
+    def create(self, store_id: str) -> None:
+        for table in _TABLES:
+            self.query(f"CREATE TABLE IF NOT EXISTS {table} {_TABLE_OPTIONS}")
+        self.query(f"INSERT IGNORE INTO libevrpc_store VALUES ({FORMAT_VERSION}, '{store_id}')")
+
+    def highest_fence(self) -> int:
+        select = f"SELECT max(fence) FROM libevrpc_fences WHERE service = {self._service}"
+        return self.query(select)[0][0] or 0
+
+    def raise_fences(self, fences: Sequence[tuple[int, int]]) -> None:
+        rows = (f"({self._service}, {self._run}, {slot}, {fence})" for slot, fence in fences)
+        self.query(_RAISE.format(",".join(rows)))
+
+    def load(self, fences: Fences, keys: Sequence[Key]) -> Loaded:
+        asked = _table(f"{_literal(name.encode())} n, {_literal(key)} k" for name, key in keys)
+        found = self.query(_READ.format(asked, self._service)) if keys else ()
+        slots = ",".join(map(str, fences)) or "NULL"
+        stored = self.query(_FENCES.format(self._service, self._run, slots))
+        lost = {slot for slot, _ in fences.items() - stored}
+        return lost, {(name.decode(), key): value for name, key, value in found}
+
+    def commit(self, fences: Fences, rows: Sequence[Row]) -> set[int]:
+        given = _table(
+            f"{slot} s, {fences[slot]} f, {_literal(name.encode())} n, {_literal(key)} k,"
+            f" {_literal(value)} v"
+            for slot, name, key, value in sorted(rows)
+        )
+        self.query(_WRITE.format(given, self._service, self._run))
+        return self.load(fences, ())[0]
+
+    def close(self) -> None:
+        self._driver.close()
+        super().close()
+
+
+connect = _Mysql

@@ -1,0 +1,219 @@
+"""The statements for PostgreSQL.
+
+A load or a commit is one prepared statement, whose parameters are arrays. It runs through libpq's
+blocking call, which releases the GIL once; a cursor of psycopg would release it several times.
+"""
+
+import socket
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
+from struct import Struct
+
+import psycopg
+from psycopg import pq
+from psycopg.conninfo import conninfo_to_dict
+from psycopg.pq.abc import PGresult
+
+from libevrpc.server.keys.database.rules import (
+    FORMAT_VERSION,
+    WAIT_S,
+    Connection,
+    DatabaseError,
+    Fences,
+    Key,
+    Loaded,
+    RefusedError,
+    Row,
+)
+
+_DEFAULTS = {
+    "connect_timeout": 5,  # for each host of the URL
+    "fallback_application_name": "libevrpc",
+    "keepalives_idle": 60,  # Firewalls forget quiet connections.
+}
+# Without sequential scans, a plan that was made for empty tables stays good as they grow.
+_SESSION = f"""
+SET default_transaction_isolation = 'read committed'; SET lock_timeout = '{WAIT_S}s';
+SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET jit = off;
+SELECT set_config('synchronous_commit', 'on', false)
+WHERE current_setting('synchronous_commit') = 'off'"""
+# One query is one transaction. Without the lock, simultaneous ones fail despite IF NOT EXISTS.
+_CREATE = f"""
+SELECT pg_advisory_xact_lock({int.from_bytes(b"libevrpc")});
+CREATE TABLE IF NOT EXISTS libevrpc_fences (
+    service text COLLATE "C", slot integer, fence bigint NOT NULL, run bigint NOT NULL,
+    PRIMARY KEY (service, slot));
+CREATE TABLE IF NOT EXISTS libevrpc_values (
+    service text COLLATE "C", name text COLLATE "C", key bytea, value json NOT NULL,
+    PRIMARY KEY (service, name, key));
+CREATE TABLE IF NOT EXISTS libevrpc_store (version integer PRIMARY KEY, id text NOT NULL);
+INSERT INTO libevrpc_store VALUES ({FORMAT_VERSION}, '{{}}') ON CONFLICT DO NOTHING"""
+# In each statement, $1 is the service, $2 the run, $3 has slots and $4 their fences. Subqueries
+# stand in place of joins, so that the planner has no choice but one look-up for each element.
+_STORED = "SELECT fence FROM libevrpc_fences WHERE service = $1 AND run = $2 AND slot = own.slot"
+_OWN = "unnest($3::bigint[], $4::bigint[]) WITH ORDINALITY AS own (slot, fence, number)"
+_STATEMENTS = {
+    b"highest": "SELECT coalesce(max(fence), 0) FROM libevrpc_fences WHERE service = $1",
+    b"raise": f"""
+INSERT INTO libevrpc_fences AS stored (service, run, slot, fence)
+SELECT $1::text, $2::bigint, slot, fence FROM {_OWN}
+ON CONFLICT (service, slot) DO UPDATE SET fence = excluded.fence, run = excluded.run
+WHERE (stored.fence, stored.run) < (excluded.fence, excluded.run)""",
+    b"load": f"""
+SELECT slot, NULL::json FROM {_OWN} WHERE fence IS DISTINCT FROM ({_STORED})
+UNION ALL
+SELECT -number,
+    (SELECT value FROM libevrpc_values WHERE (service, name, key) = ($1, asked.name, asked.key))
+FROM unnest($5::text[], $6::bytea[]) WITH ORDINALITY AS asked (name, key, number)""",
+    # The first $5 slots are written. FOR SHARE waits for a running raise, and then sees its result
+    # (postgresql.org/docs/current/transaction-iso.html#XACT-READ-COMMITTED).
+    b"commit": f"""
+WITH lost AS MATERIALIZED (
+    SELECT slot FROM {_OWN} WHERE fence IS DISTINCT FROM
+        CASE WHEN number <= $5::bigint THEN ({_STORED} FOR SHARE) ELSE ({_STORED}) END
+), written AS (
+    INSERT INTO libevrpc_values (service, name, key, value)
+    SELECT $1, name, key, value
+    FROM unnest($6::bigint[], $7::text[], $8::bytea[], $9::json[]) AS new (slot, name, key, value)
+    WHERE slot <> ALL (ARRAY(SELECT slot FROM lost))
+    ON CONFLICT (service, name, key) DO UPDATE SET value = excluded.value
+)
+SELECT slot FROM lost""",
+}
+_FAILURES = ("08", "0A", "25", "26", "28", "3D", "3F", "40", "42", "53", "55", "57", "58", "XX")
+"""The classes of SQLSTATE that no row causes. A trigger may refuse a row with any code."""
+_SUCCESSES = pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK
+_BYTEA, _BIGINT, _TEXT, _JSON = 17, 20, 25, 114
+"""The OIDs of the types."""
+_pack_header = Struct(">5i").pack
+_pack_length = Struct(">i").pack
+_pack_bigint = Struct(">q").pack
+_BIGINT_LENGTH = _pack_length(8)
+
+
+def _array(oid: int, items: Sequence[bytes]) -> bytes:
+    """Return an array in the binary format (`array_recv` in PostgreSQL's arrayfuncs.c)."""
+    elements = zip(map(_pack_length, map(len, items)), items, strict=True)
+    return b"".join([_pack_header(1, 0, oid, len(items), 1), *chain.from_iterable(elements)])
+
+
+def _bigints(items: Iterable[int]) -> bytes:
+    """Return an array of numbers, whose elements all have the same length."""
+    packed = list(map(_pack_bigint, items))
+    return _BIGINT_LENGTH.join([_pack_header(1, 0, _BIGINT, len(packed), 1), *packed])
+
+
+def _numbers(result: PGresult) -> list[int]:
+    """Return the first column of a binary result."""
+    cells = (result.get_value(row, 0) or b"" for row in range(result.ntuples))
+    return [int.from_bytes(cell, signed=True) for cell in cells]
+
+
+def _checked[**Arguments](
+    call: Callable[Arguments, PGresult], *arguments: Arguments.args, **keywords: Arguments.kwargs
+) -> PGresult:
+    """Return the result of a call of libpq, or raise its error."""
+    try:
+        result = call(*arguments, **keywords)
+    except psycopg.Error as exc:
+        raise DatabaseError(" ".join(str(exc).split())) from None
+    if result.status in _SUCCESSES:
+        return result
+    error = psycopg.errors.error_from_result(result)
+    state = error.diag.sqlstate
+    # The details of an error, and the message of a trigger or of a cast, may quote the value.
+    if state is None or state.startswith(_FAILURES):
+        raise DatabaseError(error.diag.message_primary or "the connection has ended")
+    constraint = f" of {name}" if (name := error.diag.constraint_name) else ""
+    raise RefusedError(f"{type(error).__name__}{constraint} (SQLSTATE {state})")
+
+
+class _Postgresql(Connection):
+    def __init__(self, url: str, service: str, run: int) -> None:
+        self._own = service.encode(), _pack_bigint(run)
+        self._prepared: set[bytes] = set()
+        try:
+            options = _DEFAULTS | conninfo_to_dict(url, client_encoding="UTF8")
+        except psycopg.Error, ValueError:  # The text may quote the password.
+            raise DatabaseError(
+                "it has an unknown option, or a % that is not written %25"
+            ) from None
+        try:
+            self._driver = psycopg.connect(autocommit=True, **options)  # type: ignore[arg-type]
+        except (psycopg.Error, ValueError) as exc:
+            raise DatabaseError(" ".join(str(exc).split())) from None
+        self._libpq = self._driver.pgconn
+        self._libpq.nonblocking = 0
+        self.twin = socket.socket(fileno=socket.dup(self._libpq.socket))
+        self.twin.setblocking(False)  # as libpq's socket always is
+        try:
+            if self._libpq.parameter_status(b"server_encoding") not in (b"UTF8", b"SQL_ASCII"):
+                raise DatabaseError("its encoding must be UTF8")
+            self.query(_SESSION)
+        except DatabaseError:
+            self.close()
+            raise
+
+    def query(self, statement: str) -> list[list[str]]:
+        result = _checked(self._libpq.exec_, statement.encode())
+        return [
+            [(result.get_value(row, column) or b"").decode() for column in range(result.nfields)]
+            for row in range(result.ntuples)
+        ]
+
+    def create(self, store_id: str) -> None:
+        self.query(_CREATE.format(store_id))
+
+    def highest_fence(self) -> int:
+        return _numbers(self._execute(b"highest", self._own[0]))[0]
+
+    def raise_fences(self, fences: Sequence[tuple[int, int]]) -> None:
+        self._execute(b"raise", *self._own, *map(_bigints, zip(*fences, strict=True)))
+
+    def load(self, fences: Fences, keys: Sequence[Key]) -> Loaded:
+        result = self._execute(
+            b"load",
+            *self._own,
+            _bigints(fences),
+            _bigints(fences.values()),
+            _array(_TEXT, [name.encode() for name, _ in keys]),
+            _array(_BYTEA, [key for _, key in keys]),
+        )
+        lost, values = set(), {}
+        for row, number in enumerate(_numbers(result)):
+            if number >= 0:
+                lost.add(number)
+            elif value := result.get_value(row, 1):
+                values[keys[-number - 1]] = value
+        return lost, values
+
+    def commit(self, fences: Fences, rows: Sequence[Row]) -> set[int]:
+        slots, names, keys, values = zip(*rows, strict=True)
+        written = set(slots)
+        checked = [*sorted(written), *fences.keys() - written]
+        result = self._execute(
+            b"commit",
+            *self._own,
+            _bigints(checked),
+            _bigints(map(fences.__getitem__, checked)),
+            _pack_bigint(len(written)),
+            _bigints(slots),
+            _array(_TEXT, list(map(str.encode, names))),
+            _array(_BYTEA, keys),
+            _array(_JSON, values),
+        )
+        return set(_numbers(result)) if result.ntuples else set()
+
+    def close(self) -> None:
+        self._driver.close()
+        super().close()
+
+    def _execute(self, name: bytes, *parameters: bytes) -> PGresult:
+        if name not in self._prepared:
+            _checked(self._libpq.prepare, name, _STATEMENTS[name].encode())
+            self._prepared.add(name)
+        binary = [1] * len(parameters)
+        return _checked(self._libpq.exec_prepared, name, parameters, binary, 1)
+
+
+connect = _Postgresql
