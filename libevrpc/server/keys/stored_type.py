@@ -11,7 +11,6 @@ import re
 from collections import Counter, deque
 from collections.abc import (
     Callable,
-    Iterable,
     Mapping,
     MutableMapping,
     MutableSequence,
@@ -33,7 +32,7 @@ from libevrpc.encoding.typed.comparison import NOWHERE, Comparison
 from libevrpc.encoding.typed.contents import held, put
 from libevrpc.encoding.typed.forms import forms_in
 from libevrpc.encoding.typed.other_types import JSON_SCALARS, Plain, Value
-from libevrpc.encoding.typed.own_types import conversion_for
+from libevrpc.encoding.typed.own_types import REGISTERED
 from libevrpc.encoding.typed.places import hints_in, records_in
 from libevrpc.encoding.typed.problems import MISSING, UnfitError, at, unfit_for, unsendable
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
@@ -47,8 +46,9 @@ _encode, _parse = msgspec.json.Encoder().encode, msgspec.json.Decoder().decode
 _AS_JSON = Writing(True)
 _LEAVES = Comparison(_AS_JSON, allows_rounding=False)
 _SEQUENCES = (list, tuple, deque)
-_OPTIONS = ("maxlen", "default_factory")
-"""The state of a deque and of a defaultdict beside their items."""
+_CONTAINERS = (dict, *_SEQUENCES, Set, Mapping)
+_record_of: Callable[[type], Record | None] = lru_cache(maxsize=KEPT_MAX)(record_of)
+"""It skips the look at a hint's spelling, which a class does not need."""
 _DEPTH_MAX = 100
 """Whether a much deeper value can be read would depend on the stack of its reader."""
 _WITHOUT_DATA = re.compile(
@@ -88,8 +88,8 @@ class _Unknown:
         for each in (self.fields.keys() & before.keys()) - now.keys():
             if (kind := type(before[each])) in added:  # The new object may be a copy, or not.
                 raise _RefusedError(
-                    f"replacing {with_article(kind.__name__)} would drop its unknown fields"
-                    f" {sorted(self.fields[each][1])}; change it in place, or use `upgrade`"
+                    f"replacing {with_article(kind.__name__)} would drop fields that only its row"
+                    " has; change it in place, deploy newer code, or use `upgrade`"
                 )
         for each, plain in owners.values():
             if id(each) in self.fields:
@@ -158,8 +158,9 @@ class StoredType:
             raise StoredValueError(text) from exc
         try:
             value = self._decode(row)
-            if self._is_direct and _encode(value) == row:
-                return value, None
+            with suppress(TypeError):  # The encoder lacks arrays of numpy.
+                if self._is_direct and _encode(value) == row:
+                    return value, None
             return value, _rewritten(value, row)[1]
         except Exception as exc:  # noqa: BLE001 - a validator may raise anything
             raise self._error("read", exc) from None
@@ -175,13 +176,13 @@ class StoredType:
                 pack(value)  # msgpack refuses an int beyond 64 bits
                 _compare(value, got := self._decode(_encode(value)))
                 return _encode(got)
-        except Exception:  # noqa: BLE001, S110 - the steps below name the field
+        except Exception:  # noqa: BLE001 - the steps below name the field
             pass
         try:
             owners: _Owners = {}
             plain = _plain(value, owners)
             objects = unknown.put_back(owners) if isinstance(unknown, _Unknown) else {}
-            to_bytes(plain, False)
+            to_bytes(plain, False)  # as `pack` above
             got = self._decode(row := to_bytes(plain, True))
             plain, _kept_alive = _rewritten(got, row)
             _compare(value, got)
@@ -227,8 +228,8 @@ def _plain(value: Value, owners: _Owners) -> Plain:
         return value
     if type(value) is list and JSON_SCALARS.issuperset(map(type, value)):
         return value
-    record = record_of(type(value))
-    if conversion_for(value) or not (record or isinstance(value, (*_SEQUENCES, Set, Mapping))):
+    record = _record_of(type(value))
+    if type(value) in REGISTERED or not (record or isinstance(value, _CONTAINERS)):
         return _parse(to_bytes(write_untyped(value, _AS_JSON), True))
     if record:
         plain = record.tag_map()
@@ -290,11 +291,7 @@ def _rewritten(value: Value, row: bytes) -> tuple[Plain, _Unknown | None]:
         if type(stored) is not type(plain) or (type(plain) is list and len(stored) > len(plain)):
             raise _RefusedError(_NO_PLACE)
         if type(plain) is list:
-            count = len(fields)
-            is_same = all(list(map(merge, stored, plain))) and len(stored) == len(plain)
-            if len(fields) > count and not is_same:  # A validator may have moved the items.
-                raise _RefusedError(_NO_PLACE)
-            return is_same
+            return all(list(map(merge, stored, plain, strict=False))) and len(stored) == len(plain)
         owner, _ = owners.get(id(plain), (None, None))
         known = record.fields.values() if (record := record_of(type(owner))) else ()
         aliases = {p[0]: e.read_path[0] for e in known for p in e.read_paths if len(p) == 1}
@@ -308,7 +305,9 @@ def _rewritten(value: Value, row: bytes) -> tuple[Plain, _Unknown | None]:
                 plain[key] = fields.setdefault(id(owner), (owner, {}))[1][key] = part
         return is_same
 
-    merge(_parse(row), plain := _plain(value, owners))
+    is_same = merge(_parse(row), plain := _plain(value, owners))
+    if not is_same and fields.keys() - {id(value)}:  # A validator may have moved inner objects.
+        raise _RefusedError(_NO_PLACE)
     return plain, _Unknown(fields, owners) if fields else None
 
 
@@ -318,55 +317,57 @@ def _compare(one: Value, other: Value, depth: int = 0) -> None:
     if kind is not type(other):
         if kind is int and type(other) is float and one == other:  # as in `total: float = 0`
             return
-        names = (with_article(type(each).__name__) for each in (one, other))
-        raise _RefusedError("{} would be read back as {}".format(*names))
-    if kind in JSON_SCALARS and one == other:
-        return
+        classes = (with_article(type(each).__name__) for each in (one, other))
+        raise _RefusedError("{} would be read back as {}".format(*classes))
     if depth >= _DEPTH_MAX:
         raise RecursionError
-    if kind is list and JSON_SCALARS.issuperset(kinds := list(map(type, one))):
-        if one == other and kinds == list(map(type, other)):
-            return
     if id(one) in _HAVE_UNKNOWN and id(other) not in _HAVE_UNKNOWN:
         raise _RefusedError("an object from another stored value would lose its unknown fields")
-    if kind in _SEQUENCES or kind in (set, frozenset) or isinstance(one, Mapping):
-        options = [(len(e), *(getattr(e, name, None) for name in _OPTIONS)) for e in (one, other)]
-        if options[0] != options[1]:
+    if kind is not list:
+        if (record := _record_of(kind)) and kind not in REGISTERED:
+            _compare_objects(one, other, record, depth + 1)
+            return
+        if kind in REGISTERED or not isinstance(one, _CONTAINERS):
+            if _LEAVES.are_equal(one, other, NOWHERE):
+                return
             raise _RefusedError(_CHANGED)
-        for part, twin in _paired_items(one, other):
+        one, other = _contents(one, one), _contents(other, one)
+    if len(one) != len(other):
+        raise _RefusedError(_CHANGED)
+    kinds = list(map(type, one))
+    if not (JSON_SCALARS.issuperset(kinds) and one == other and kinds == list(map(type, other))):
+        for part, twin in zip(one, other, strict=True):
             _compare(part, twin, depth + 1)
-    elif (record := record_of(kind)) and not conversion_for(one):
-        _compare_objects(one, other, record, depth + 1)
-    elif not _LEAVES.are_equal(one, other, NOWHERE):
-        raise _RefusedError(_CHANGED)
 
 
-def _paired_items(one: Value, other: Value) -> Iterable[tuple[Value, Value]]:
-    """Return the items of two containers in pairs, and the keys if they are mappings."""
-    if isinstance(one, _SEQUENCES):
-        return zip(one, other, strict=True)
-    twins = {each: each for each in other}
-    if not all(map(twins.__contains__, one)):
-        raise _RefusedError(_CHANGED)
-    pairs = [(each, twins[each]) for each in one]
-    return pairs + [(one[e], other[e]) for e in one] if isinstance(one, Mapping) else pairs
+def _contents(container: Value, model: Value) -> list[Value]:
+    """Return all state of a container. A set or a mapping takes the order of its `model`."""
+    factory = getattr(container, "default_factory", None)
+    state = [len(container), getattr(container, "maxlen", None), id(factory)]
+    if isinstance(container, _SEQUENCES):
+        return [*state, *container]
+    keys = list(container)
+    if container is not model and keys != list(model):
+        keys = list(map({each: each for each in keys}.get, model))
+    return [*state, *keys, *(map(container.get, keys) if isinstance(container, Mapping) else ())]
 
 
 def _compare_objects(one: Value, other: Value, record: Record, depth: int) -> None:
-    """Compare the fields of two objects, and all further state but that of caches."""
+    """Compare the fields of two objects, and their further attributes except caches."""
+    get: Callable[[Value, str, object], Value] = held if record.is_pydantic else getattr
     names = record.fields | getattr(one, "__dict__", {})
     if record.is_pydantic:
-        names |= dict.fromkeys(["model_extra", *getattr(one, "__private_attributes__", ())])
+        names |= dict.fromkeys(["__pydantic_extra__", *getattr(one, "__private_attributes__", ())])
     for name in names:
-        get = held if record.is_pydantic else getattr
-        if name in record.fields or name == "model_extra":
-            at(name, _compare, get(one, name, UNSET), get(other, name, UNSET), depth)
-        elif (
-            name != "__orig_class__" and type(getattr(record.kind, name, 0)) is not cached_property
-        ):
-            try:
-                _compare(get(one, name, UNSET), get(other, name, UNSET), depth)
-            except UnfitError:
-                raise _RefusedError(
-                    f"its attribute {name} is no field, and would be lost"
-                ) from None
+        part, twin = get(one, name, UNSET), get(other, name, UNSET)
+        if part is twin or (type(part) is type(twin) in JSON_SCALARS and part == twin):
+            continue
+        try:
+            _compare(part, twin, depth)
+        except UnfitError as error:
+            if name in record.fields or name == "__pydantic_extra__":
+                raise error.within(name) from None
+            is_cache = isinstance(getattr(type(one), name, None), cached_property)
+            if not (is_cache or name == "__orig_class__"):  # `Box[int]()` sets the latter.
+                problem = f"its attribute {name} is no field, and would be lost"
+                raise _RefusedError(problem) from None
