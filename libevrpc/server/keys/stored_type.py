@@ -172,7 +172,8 @@ class StoredType:
             StoredValueError: the value would come back different, or lose unknown fields.
         """
         try:
-            if self._is_direct and unknown is None and self._form.are_ready([value]):
+            is_direct = self._is_direct and unknown is None
+            if is_direct and (self._is_counter or self._form.are_ready([value])):
                 pack(value)  # msgpack refuses an int beyond 64 bits
                 _compare(value, got := self._decode(_encode(value)))
                 return _encode(got)
