@@ -16,8 +16,8 @@ _SYSTEMS: dict[str, System] = {
 }
 _HOST = r"(\[[^]@]*\]|[^][@/?#:,]*)(:[0-9]*)?"
 _AFTER_SCHEME = rf"([^@/?#]*@)?{_HOST}(,{_HOST})*([/?][^@#]*)?"
-_NO_PATH = r"^(?![A-Za-z]:[/\\])[^/\\]*:|:[^/\\]*@|\b(host|dbname|password)\s*="
-"""Matches a mistyped URL, `:memory:` and libpq's `host=...`, which must not become a file's name."""
+_NO_PATH = r"^(?![A-Za-z]:[/\\])[^/\\]*[:=]|:[^/\\]*@"
+"""Matches a mistyped URL, `:memory:` and libpq's `host=...`, which must not name a file."""
 
 
 def parse_database(text: str) -> tuple[System, str]:

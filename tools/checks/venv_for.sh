@@ -15,7 +15,7 @@ if [[ $python = 3.* ]]; then
   fi
 fi
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2] + "t" * ("t" in sys.abiflags))')
-extras=dev,cli,crc,metrics,otel,snappy,sql,zk
+extras=dev,cli,crc,metrics,mysql,otel,postgresql,snappy,sql,zk
 [[ $version != *t ]] || extras=threads,cli,crc,metrics,otel,snappy,sql,zk
 venv=.venv-$version
 [ -x "$venv/bin/python" ] || "$python" -m venv --without-pip "$venv"

@@ -4,15 +4,21 @@ import json
 import queue
 import re
 import threading
+import traceback
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 
 import pydantic
 import pytest
+from launch.process import closed_address
 
 import libevrpc
 from libevrpc import PerKey, RpcError, StatusCode, testing
 from libevrpc.cli.main import main
+from libevrpc.config.loading import load_settings
+from libevrpc.errors import ConfigError
+from libevrpc.server.keys.database import open_database
+from libevrpc.settings import ServerSettings
 from unit_test.contract.ways import PROTOCOLS, WITH_STATUS, WITH_STREAMS, Site, Way, over
 from unit_test.support.fleets import Fleet
 from unit_test.support.pages import get
@@ -270,6 +276,7 @@ def cause_in_log(caplog, text):
 def test_only_the_log_has_a_secret_from_any_place(inner, certificates, tmp_path, caplog, capsys):
     with Fleet(tmp_path) as fleet:
         settings = {"registry": fleet.target, "registry_tls": "off", "report_s": 0.1}
+        settings["database"] = f"postgresql://shop:{MARK}@{closed_address(0)}/shop?password={MARK}"
         site = fleet.enter_context(Planted(inner, certificates, **settings))
         for protocol in (*WITH_STATUS, "tinyrpc"):
             for place in PLACES:
@@ -322,6 +329,48 @@ def test_only_the_log_has_a_secret_from_any_place(inner, certificates, tmp_path,
         assert "Places/wait" in answers[site.address, "rpcz", "text/html"]
         # The map of services names the inner service, as it does each service that is called.
         assert [key for key, text in answers.items() if MARK in text] == []
+
+
+DATABASES = (
+    "{scheme}://shop:{mark}@{place}/shop",
+    "{scheme}://{place}/shop?password={mark}",
+    "{scheme}://{place}/shop?password=a&{mark}",
+    "{scheme}://{place}/shop?password=a&{mark}=b",
+    "{scheme}://{place}?password=a@{mark}",
+    "{scheme}://shop:{mark}%zz%ff@{place}/shop",
+    "{scheme}://shop:{mark}%ff@{place}/shop",
+    "{scheme}://shop:a@{mark}@{place}/shop",
+    "{scheme}://shop:1/{mark}@{place}/shop",
+    "{scheme}://shop:{mark}/shop",
+    "{scheme}:/shop:{mark}@{place}/shop",
+    "{scheme}//shop:{mark}@{place}/shop",
+    "{scheme}x://shop:{mark}@{place}/shop",
+    '"{scheme}://{place}/shop?password={mark}',
+    "dbname=shop password={mark}",
+)
+
+
+@pytest.mark.parametrize("scheme", ["postgresql", "mysql"])
+def test_no_error_has_the_password_of_a_database(scheme, tmp_path, caplog):
+    def open_with(**source):
+        settings = load_settings(ServerSettings, **source)
+        assert not has_mark(repr(settings))
+        open_database(settings.database, "Carts", list)
+
+    caplog.set_level("DEBUG")
+    for pattern in DATABASES:
+        url = pattern.format(scheme=scheme, mark=MARK, place=closed_address(0))
+        (ini := tmp_path / "server.ini").write_text(f"[server]\ndatabase = {url}\n")
+        for source in (
+            {"config": ini},
+            {"environ": {"LIBEVRPC_SERVER_DATABASE": url}},
+            {"arguments": {"database": url}},
+            {"arguments": {"database": url.encode()}},
+        ):
+            with pytest.raises(ConfigError, match="database") as caught:
+                open_with(**source)
+            assert not has_mark("".join(traceback.format_exception(caught.value))), source
+    assert not has_mark(caplog.text)
 
 
 def test_debug_errors_sends_the_cause_and_admins_see_it(inner, certificates):

@@ -77,7 +77,7 @@ def connect_as_operator(url: str) -> Any:
         parts = urlsplit(url)
         place = {"host": parts.hostname, "port": parts.port, "database": parts.path[1:]}
         return pymysql.connect(user=parts.username, autocommit=True, **place)
-    return sqlite3.connect(url, 20, autocommit=True, check_same_thread=False)
+    return sqlite3.connect(url, timeout=20, autocommit=True, check_same_thread=False)
 
 
 def run_sql(url: str, *statements: str) -> list[tuple[Any, ...]]:

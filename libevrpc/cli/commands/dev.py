@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from libevrpc.cli.dev.service import Service
 
 _LOOPBACK = "127.0.0.1"
+_DATABASE = "libevrpc-dev.db"
+"""The file in the current folder that a service with stored values makes, if it has no other."""
 _DRAIN_S = 0.2
 """Instead of `drain_s`, unless a flag sets that: an open stream would hold up each restart."""
 _RESTART_EXIT_S = 0.8
@@ -79,9 +81,12 @@ def run(given: argparse.Namespace) -> ExitStatus:
         for text in _notes_on_tls(tls_mode(settings), tls_mode(of_clients)):
             log.write(OWN_LABEL, text)
         has_docs = settings.monitor_pages
+        environment = _environment(target, folder, settings.token_file) | _for_debuggers(settings)
+        if database := "" if settings.database else os.path.abspath(_DATABASE):
+            environment[f"{PREFIX}SERVER_DATABASE"] = f'"{database}"'
         launch = Launch(
             _flags_of(given, host, target),
-            _environment(target, folder, settings.token_file) | _for_debuggers(settings),
+            environment,
             host,
             keeps_port=settings.processes == 1,  # Several would need the next ports as well.
             docs_url=f"{'https' if has_tls else 'http'}://{{}}/docs" if has_docs else "",
@@ -96,6 +101,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
             servers=len(services) * settings.processes,
             restart_s=settings.drain_s + _RESTART_EXIT_S,
             announce=partial(_announce, center.address),
+            database=database,
         ).run(signals)
     return ExitStatus.OK
 

@@ -118,7 +118,7 @@ class _Mysql(Connection):
             self._driver = pymysql.connect(charset="utf8mb4", autocommit=True, **options)
         except (pymysql.Error, OSError, RuntimeError, ValueError) as exc:
             raise DatabaseError(str(exc)) from None
-        own = self._driver._sock  # type: ignore[attr-defined]  # noqa: SLF001  # It has no public name.
+        own = self._driver._sock  # noqa: SLF001  # It has no public name.
         self.twin = socket.socket(fileno=socket.dup(own.fileno()))
         self.twin.setblocking(False)
         try:
@@ -132,7 +132,7 @@ class _Mysql(Connection):
         try:
             with self._driver.cursor() as cursor:
                 cursor.execute(statement)
-                return cursor.fetchall()
+                return list(cursor.fetchall())
         except pymysql.Error as exc:
             code, state = exc.args[0], getattr(exc, "sqlstate", None) or ""
             if state.startswith(_REFUSALS) or code in _REFUSALS_WITHOUT_CLASS:

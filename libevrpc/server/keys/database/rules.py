@@ -1,16 +1,16 @@
-"""`Database`: connects, raises fences and sets refused rows apart, in the same way for each system."""
+"""`Database`: connects, raises fences and sets refused rows apart, alike for each system."""
 
 import os
 import secrets
 import socket
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from contextlib import suppress
 from importlib import import_module
 
+from libevrpc.clock import monotonic_s, unix_us
 from libevrpc.config.database_url import parse_database
 from libevrpc.errors import ConfigError
 
@@ -110,7 +110,7 @@ class Database:
         self._connect = connect
         self._served = served
         # Counting from the time tells two objects apart even if they were given the same fence.
-        self._run = time.time_ns()
+        self._run = 1000 * unix_us()
         self._raised: dict[int, int] = {}
         self._used_s = 0.0
         self._lock = threading.Lock()  # keeps `interrupt` from a connection that is being closed
@@ -166,7 +166,7 @@ class Database:
         """Run `action` on an open connection that has raised `fences`."""
         connection = self._connection
         try:
-            is_idle = time.monotonic() - self._used_s > _IDLE_S
+            is_idle = monotonic_s() - self._used_s > _IDLE_S
             if connection is None or (is_idle and connection.was_closed()):
                 connection = self._reconnect()
             if not fences.items() <= self._raised.items():
@@ -179,7 +179,7 @@ class Database:
         except BaseException:
             self.close()
             raise
-        self._used_s = time.monotonic()
+        self._used_s = monotonic_s()
         return result
 
     def _forget(self, lost: set[int]) -> set[int]:
@@ -207,8 +207,9 @@ class Database:
         connection = None
         try:
             connection = self._connect(run)
+            # This fails if nobody waits any more.
             future.set_result((connection, _checked_id(connection, self.id)))
-        except Exception as exc:  # also if nobody waits any more
+        except Exception as exc:  # noqa: BLE001 - the waiting thread raises it
             if connection is not None:
                 connection.close()
             with suppress(InvalidStateError):

@@ -5,11 +5,12 @@ Python's module releases the GIL for each row of `executemany`, so one statement
 
 import json
 import sqlite3
-import time
+import threading
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any
 
+from libevrpc.clock import monotonic_s
 from libevrpc.server.keys.database.rules import (
     FORMAT_VERSION,
     WAIT_S,
@@ -59,7 +60,7 @@ ON CONFLICT (service, name, key) DO UPDATE SET value = excluded.value"""
 class _Sqlite(Connection):
     def __init__(self, path: str, service: str, run: int) -> None:
         self._own = service, run
-        self._is_interrupted = False
+        self._interrupted = threading.Event()
         try:
             self._file = sqlite3.connect(
                 path, timeout=_BUSY_S, autocommit=True, check_same_thread=False
@@ -77,7 +78,7 @@ class _Sqlite(Connection):
             raise
 
     def query(self, statement: str, parameters: Sequence[object] = ()) -> list[Any]:
-        end_s = time.monotonic() + WAIT_S
+        end_s = monotonic_s() + WAIT_S
         while True:
             try:
                 return self._file.execute(statement, parameters).fetchall()
@@ -87,9 +88,9 @@ class _Sqlite(Connection):
                 raise RefusedError(exc.sqlite_errorname if is_trigger else str(exc)) from None
             except sqlite3.Error as exc:
                 is_busy = getattr(exc, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
-                if not is_busy or self._is_interrupted or time.monotonic() > end_s:
+                # The pause is for the cases in which SQLite does not wait, lest it deadlock.
+                if not is_busy or monotonic_s() > end_s or self._interrupted.wait(0.001):
                     raise DatabaseError(str(exc)) from None
-            time.sleep(0.001)  # SQLite does not wait where that could deadlock.
 
     def create(self, store_id: str) -> None:
         for table in _TABLES:
@@ -117,11 +118,11 @@ class _Sqlite(Connection):
         return self.load(fences, ())[0]
 
     def interrupt(self) -> None:
-        self._is_interrupted = True
+        self._interrupted.set()
         self._file.interrupt()
 
     def was_closed(self) -> bool:
-        return self._is_interrupted
+        return self._interrupted.is_set()
 
     def close(self) -> None:
         self._file.close()
