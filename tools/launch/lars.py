@@ -41,7 +41,7 @@ def program(log: Path, *words: str) -> tuple[Process, str]:
 class MariaDb(Process):
     """A server without accounts, on a free loopback port; its data survive `kill`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *options: str) -> None:
         assert MARIADB is not None
         self.port = free_ports(1)[0]
         self._url = f"mysql://lars@127.0.0.1:{self.port}/"
@@ -50,7 +50,7 @@ class MariaDb(Process):
         words = [MARIADB, "--no-defaults", f"--datadir={folder / 'data'}", "--socket=sock"]
         words += [f"--user={getpass.getuser()}", "--bind-address=127.0.0.1", f"--port={self.port}"]
         words += ["--skip-grant-tables", "--skip-name-resolve", "--innodb-log-file-size=16M"]
-        words += [f"--secure-file-priv={folder}", f"--tmpdir={folder}"]
+        words += [f"--secure-file-priv={folder}", f"--tmpdir={folder}", *options]
         super().__init__(words, folder / "mariadb.log", piped=False)
         self.start().end()  # InnoDB cannot recover new files that it has never flushed
 

@@ -10,6 +10,8 @@ from unittest.mock import Mock
 
 import psutil
 import pytest
+import trustme
+from launch.lars import MariaDb
 
 from libevrpc.errors import ConfigError
 from libevrpc.server.keys.database import (
@@ -414,6 +416,23 @@ def test_the_options_of_a_mysql_url_reach_the_driver(owner, database_url, monkey
         expected |= {"ssl_ca": "/c++/ca.pem", "ssl_verify_cert": True}
         assert connect.call_args.kwargs.items() > expected.items()
         assert connect.call_args.kwargs["ssl_verify_identity"] is verifies
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("database_system", ["mariadb"])
+def test_mariadb_with_tls_is_verified_and_outlasts_a_failed_write(owner, tmp_path, request):
+    for name in ("other", "ca"):
+        (authority := trustme.CA()).cert_pem.write_to_path(tmp_path / f"{name}.pem")
+    own = tmp_path / "own.pem"
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(own)
+    server = MariaDb(tmp_path, f"--ssl-cert={own}", f"--ssl-key={own}").start()
+    request.addfinalizer(server.kill)
+    url = f"{server.new_database()}?ssl_ca={tmp_path}"
+    with pytest.raises(ConfigError, match="CERTIFICATE_VERIFY_FAILED"):
+        owner(1, url=f"{url}/other.pem")
+    (database := owner(1, url=f"{url}/ca.pem")).interrupt()
+    database.close()  # Its farewell is the write that fails.
+    assert database.commit({0: 1}, [(0, *ANN, b"1")]) == (set(), {})
 
 
 @pytest.mark.parametrize(("system", "driver"), [("postgresql", "psycopg"), ("mysql", "pymysql")])

@@ -5,8 +5,10 @@ digits could double a commit, beyond MariaDB's default `max_allowed_packet` of 1
 """
 
 import socket
+import ssl
 from base64 import b64encode
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -173,6 +175,10 @@ class _Mysql(Connection):
     def close(self) -> None:
         self._driver.close()
         super().close()
+        # A failed write stays in the thread's queue of OpenSSL errors, and would fail its reads of
+        # all later connections (github.com/python/cpython/issues/148594). This error empties it.
+        with suppress(ssl.SSLError):
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("none")
 
 
 connect = _Mysql

@@ -143,7 +143,6 @@ class _Postgresql(Connection):
         except (psycopg.Error, ValueError) as exc:
             raise DatabaseError(" ".join(str(exc).split())) from None
         self._libpq = self._driver.pgconn
-        self._libpq.nonblocking = 0
         self.twin = socket.socket(fileno=socket.dup(self._libpq.socket))
         self.twin.setblocking(False)  # as libpq's socket always is
         try:
