@@ -1,5 +1,6 @@
 """The registered servers, and which of them are alive: judged by the leader from their reports."""
 
+import math
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -33,6 +34,10 @@ LATE_SHARE = 0.25
 MASS_MIN = 3
 """Fewer servers that fall silent at once are removed, however large their share is: of three
 servers, a single frozen one is more than the usual `suspect_ratio`."""
+RETURN_S = 10.0
+"""After a silence of all servers, the suspects get this long to follow the first one that reports.
+A server may first wait in vain for each center, and then back off. It is less than `suspect_s`,
+since the first one may also be the replacement of servers that are gone."""
 ENDED_MAX = 1024
 """Most ended sessions that are remembered; the oldest is dropped first."""
 NAMES_MAX = 1024
@@ -169,6 +174,7 @@ class Members:
         self._drifted: list[str] = []  # their loads wait to be renewed
         self._lag_s = 0.0
         self._late_s = timing.round_s + LATE_SHARE * (timing.expire_s - timing.round_s)
+        self._all_silent_s = -math.inf  # when no server was reporting, on the clock of the members
         self._irregular = 0
         self._gaps_s: list[float] = []
         self._ended: dict[str, tuple[str, float]] = {}
@@ -293,20 +299,20 @@ class Members:
             self._remember_end(address, departure.session or known.report.session, now_s)
         elif len(self._members) == 1:
             self._last_departure = departure
-            self._log_loss(known, "suspected", _REFUSES)
+            if known.suspect_s is None:
+                self._log_loss(known, "suspected", _REFUSES)
             return self._suspect(address, now_s)
-        else:
+        elif known.suspect_s is None:
             self._log_loss(known, "removed", _REFUSES)
         self._remove(address)
         return True
 
     def _log_loss(self, member: Member, fate: str, reason: str) -> None:
-        """Log a server that is gone without a goodbye, unless it was logged as a suspect."""
-        if member.suspect_s is None:
-            report = member.report
-            services = one_line(",".join(report.services)) or "none"
-            text = f"server lost and {fate} address={report.address} services={services}: {reason}"
-            self.log.append(Log(LogLevel.WARNING, text))
+        """Log a server that is gone without a goodbye."""
+        report = member.report
+        services = one_line(",".join(report.services)) or "none"
+        text = f"server lost and {fate} address={report.address} services={services}: {reason}"
+        self.log.append(Log(LogLevel.WARNING, text))
 
     def _remember_end(self, address: str, session: str, now_s: float) -> None:
         """Ignore late reports of a session that said goodbye."""
@@ -327,13 +333,20 @@ class Members:
     def sweep(self, now_s: float, grace_s: float = 0.0) -> tuple[bool, list[Action]]:
         """Remove servers that were silent for too long.
 
-        If many fall silent at once, the network is the more likely cause: they stay as suspects for
-        a while, and the center tries once to connect to each. Call it only while a quorum of
-        centers answers. Servers expire later by `grace_s`.
+        If many or all fall silent at once, the network is the more likely cause: they stay as
+        suspects for a while, and the center tries once to connect to each. Call it only while a
+        quorum of centers answers. Servers expire later by `grace_s`.
         """
         now_s -= grace_s
-        timing = self._timing
+        timing, clock_s = self._timing, now_s - self._lag_s
         near_s, far_s = timing.expire_s - timing.round_s, timing.expire_s + timing.round_s
+        last = next(reversed(self._members.values()), None)
+        quiet_s = 0.0 if last is None else clock_s - last.reported_s
+        if self._late_s <= quiet_s < near_s:
+            return False, []  # All are late, and it will soon show whether all are silent.
+        if all_silent := quiet_s >= self._late_s:
+            self._all_silent_s = clock_s
+        may_return = clock_s - self._all_silent_s < min(RETURN_S, timing.suspect_s)
         ages_s = dict(self._silent_for(near_s, now_s))
         expired = [address for address, age_s in ages_s.items() if age_s >= timing.expire_s]
         # Count the servers that fell silent within a round of each other, present suspects
@@ -343,17 +356,16 @@ class Members:
             for address, age_s in ages_s.items()
         )
         mass = falling >= MASS_MIN and falling > timing.suspect_ratio * len(self._members)
-        all_expired = len(expired) == len(self._members)
         changed, actions = False, list[Action]()
         for address in expired:
             member = self._members[address]
             reason = f"no report for {ages_s[address] + grace_s:.1f} s"
-            if member.suspect_s is None and (mass or all_expired):
+            if member.suspect_s is None and (mass or all_silent):
                 self._log_loss(member, "suspected", reason)
                 changed = self._suspect(address, now_s)
                 actions.append(Dial(address, member.report.session))
             elif member.suspect_s is None or (
-                not all_expired and now_s - self._lag_s - member.suspect_s >= timing.suspect_s
+                not may_return and clock_s - member.suspect_s >= timing.suspect_s
             ):
                 self._log_loss(member, "removed", reason)
                 self._remove(address)

@@ -10,7 +10,7 @@ from center.core.events import Dial, Log, Timing
 from center.core.following import FollowerState
 from center.core.forwarding import FORWARD_ITEMS_MAX, ReportBuffer
 from center.core.map_state import MapState
-from center.core.members import SILENT_AFTER_S, error_in
+from center.core.members import RETURN_S, SILENT_AFTER_S, error_in
 from center.core.messages import Departure, Report
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState
 
@@ -260,8 +260,41 @@ def test_all_servers_silent_empty_no_map_however_long() -> None:
     assert made.sweep(100.0) == (False, [])
     assert len(made) == 2
     made.report(report(3), 100.0)
-    assert made.sweep(100.1)[0]
-    assert [entry.address for entry in made.entries(100.1)] == ["10.0.0.3:80"]
+    assert made.sweep(100.1) == (False, [])
+    made.report(report(3), 100.0 + RETURN_S)
+    assert made.sweep(100.0 + RETURN_S)[0]
+    assert [entry.address for entry in made.entries(110.0)] == ["10.0.0.3:80"]
+    assert ["lost and removed" in each.text for each in made.log] == [False, False, True, True]
+
+
+@pytest.mark.parametrize("outage_s", [10.0, 59.0, 68.0, 3600.0])
+def test_servers_that_return_one_by_one_after_an_outage_all_stay(outage_s: float) -> None:
+    made = members(5)
+    made.sweep(3.0)
+    made.sweep(outage_s)
+    for count in range(1, 6):
+        for number in range(1, count + 1):
+            made.report(report(number), outage_s + count)
+        made.sweep(outage_s + count)
+    assert states(made, outage_s + 5) == [ServerState.UP] * 5
+
+
+@pytest.mark.parametrize("apart_s", [0.0, 0.5, 1.0, 1.4])
+def test_two_servers_that_fall_silent_together_are_suspects(apart_s: float) -> None:
+    made = members(2)
+    made.report(report(2), apart_s)
+    for step in range(20, 900):
+        made.sweep(step / 10)
+    assert states(made, 90.0) == [ServerState.SUSPECT] * 2
+
+
+def test_a_frozen_server_is_removed_once_the_other_one_proves_to_be_only_late() -> None:
+    made = members(2)
+    made.report(report(2), 1.4)
+    assert made.sweep(3.0) == (False, [])
+    made.report(report(2), 3.1)
+    assert made.sweep(3.1) == (True, [])
+    assert [entry.address for entry in made.entries(3.1)] == ["10.0.0.2:80"]
 
 
 def test_the_leaders_own_lag_does_not_count_as_silence() -> None:
@@ -291,6 +324,7 @@ def test_a_new_leader_goes_on_counting_and_gives_no_fresh_time() -> None:
     made.take_over(MapState.of(old), {"10.0.0.2:80": 1.5}, 100.0)
     assert [entry.age_s for entry in made.entries(100.0)] == [2.0, 1.5, 9.0]
     assert states(made, 100.0)[2] is ServerState.SUSPECT
+    made.report(report(2), 101.0)
     made.sweep(101.0)
     assert [entry.address for entry in made.entries(101.0)] == ["10.0.0.2:80", "10.0.0.3:80"]
 
