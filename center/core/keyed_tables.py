@@ -30,8 +30,8 @@ from libevrpc.cluster.ownership import (
     USUAL_FACTOR,
     Claim,
     Grant,
-    claims_in,
     grants_in,
+    known_claims,
     next_grants,
     next_stamp,
 )
@@ -109,10 +109,7 @@ class KeyedTables:
             if entry is None or not has_ownership(entry.tags):
                 continue
             plain[address] = replace(entry, tags=without_ownership(entry.tags))
-            # Until a server reports to a new leader, it is known only by its row of the map.
-            adopted = grants_in(entry.tags).items()
-            claims = {name: Claim(each.session, each.wanted) for name, each in adopted}
-            claims |= claims_in(entry.tags)
+            claims = known_claims(entry.tags)
             self._claimed[address] = [name for name in entry.services if name in claims]
             for service in self._claimed[address]:
                 self.claims.setdefault(service, {})[address] = claims[service]

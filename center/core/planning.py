@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 
+from center.core.admission import Admission
 from center.core.assignment import USUAL_POLICY, AssignmentPolicy
 from center.core.events import PlanRequest
 from center.core.keyed_tables import KeyedTables
@@ -50,6 +51,7 @@ class SlotPlanner:
         loads_of: Callable[[str, str], SlotLoads | None] = lambda service, address: None,
     ) -> None:
         self._weights = Weights(weights, usage_of)
+        self._admission = Admission()
         self._keyed = KeyedTables(self._weights, unix_us, loads_of)
         self._tables = TablePlanner(self._weights, policy, self._keyed.claims)
         self._round: Iterator[float] | None = None
@@ -85,7 +87,8 @@ class SlotPlanner:
         if self._is_first:
             self._is_first = False
             self._tables.unsettled.update(previous.tables)
-        self._weights.update(previous, self._keyed.take_claims(previous, request))
+        admitted = self._admission.apply(previous, request)
+        self._weights.update(previous, self._keyed.take_claims(previous, admitted))
         if request.weigh:
             self._step()
         self._weights.approximate_shares()

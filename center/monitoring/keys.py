@@ -10,14 +10,17 @@ from center.monitoring.figures import Figures
 from center.monitoring.rows import RowChange
 from center.monitoring.service_map import service_url
 from center.monitoring.trouble import Trouble
-from libevrpc.balancing.tags import has_ownership
-from libevrpc.cluster.clustermap import ServerState
+from libevrpc.balancing.tags import has_ownership, refused_services
+from libevrpc.cluster.clustermap import ServerEntry, ServerState
 from libevrpc.cluster.findings import Kind
 from libevrpc.cluster.ownership import grants_in
 from libevrpc.cluster.slot_loads import PERIOD_S, SlotLoads
 from libevrpc.gen.center_pb2 import SlotMove
-from libevrpc.observe.oneline import counted
+from libevrpc.observe.failures import get_logger
+from libevrpc.observe.oneline import counted, one_line
 from libevrpc.protocols.http.report import Bar, Table
+
+log = get_logger(__name__)
 
 STALLED_S = 5.0
 """A hand-over without progress for this long is trouble. Its calls have begun to time out."""
@@ -29,6 +32,8 @@ _SERVERS = (
 )
 _SLOTS = "A slot's load is given as a share of the whole service's."
 _MOVES = "The moves that the present leader has made."
+_OTHER_DATABASE = "It gets no keys, since its database is not that of the service's other servers."
+_NO_KEY = "It gets no calls, since it does not declare the key by which other servers keep state."
 
 
 class Holds:
@@ -38,15 +43,19 @@ class Holds:
         self._since_s: dict[str, dict[tuple[str, int], float]] = {}  # by address, service and slots
 
     def note(self, changes: Iterable[RowChange], now_s: float) -> None:
-        """Take the changes between two maps."""
-        for address, _, row in changes:
+        """Take the changes between two maps, and log each new refusal of a server."""
+        for address, was, row in changes:
+            for service, why in _refusals(row).items() - _refusals(was).items():
+                log.error(
+                    "server refused address=%s service=%s: %s", address, one_line(service), why
+                )
             earlier = self._since_s.pop(address, {})
             grants = grants_in(row.tags if row else ()).items()
             if holds := [(service, each.held) for service, each in grants if each.held]:
                 self._since_s[address] = {each: earlier.get(each, now_s) for each in holds}
 
     def trouble(self, served: MapState, now_s: float) -> Iterator[Trouble]:
-        """Yield a row for each server that has slots which it neither serves nor releases."""
+        """Yield a row for each server that is refused, or neither serves nor releases its slots."""
         found = {
             (service, address): f"It has not handed over {counted(slots.bit_count(), 'slot')} for"
             f" {now_s - since_s:.0f} s."
@@ -63,8 +72,17 @@ class Holds:
                     why = "It no longer reports" if is_silent else "It stops or is not ready"
                     text = f"{why}, and no other server has its {counted(count, 'slot')}."
                     found[service, row.address] = text
+            found |= {(service, row.address): why for service, why in _refusals(row).items()}
         for (service, address), text in found.items():
             yield Trouble(service, address, Kind.UNSERVED, text, service_url(service))
+
+
+def _refusals(row: ServerEntry | None) -> dict[str, str]:
+    """Return why the leader refuses a server, by service."""
+    if row is None:
+        return {}
+    refused = refused_services(row.tags)
+    return {each: _OTHER_DATABASE if each in row.services else _NO_KEY for each in refused}
 
 
 def _owned(served: MapState, service: str) -> Counter[str]:

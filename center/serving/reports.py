@@ -159,9 +159,8 @@ class Reports:
             known.places = _shared(tuple(snapshot.places(address, spared)))
         centers, in_map = tuple(snapshot.addresses.values()), row is not None
         outdated = in_map and not is_published
-        return _response(
-            centers, known.places, in_map, outdated, state.cluster_id, state.epoch, state.version
-        )
+        of_map = state.cluster_id, state.epoch, state.version
+        return _response(centers, known.places, in_map, outdated, *of_map, self._expiry_s)
 
     def withdraw(
         self, request: GoodbyeRequest, caller: ServerController, snapshot: ServedSnapshot
@@ -296,6 +295,7 @@ def _response(
     cluster_id: str,
     epoch: int,
     version: int,
+    expiry_s: float,
 ) -> ReportResponse:
     return ReportResponse(
         centers=centers,
@@ -305,4 +305,5 @@ def _response(
         cluster_id=cluster_id,
         epoch=epoch,
         version=version,
+        expiry_s=expiry_s,
     )

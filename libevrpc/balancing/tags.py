@@ -20,8 +20,16 @@ NOT_READY = "evrpc-not-ready="
 CLAIM, GRANT = "evrpc-claim=", "evrpc-grant="
 """Precede a server's claim for a service with a declared key, and the leader's answer to it; see
 `libevrpc/cluster/ownership.py`."""
+STATE = "evrpc-state="
+"""Precedes where a server keeps the values of such a service, a colon, and the service."""
+OWN_STATE = "own"
+"""In place of the id of a database: the program itself loads and saves the values."""
+REFUSED = "evrpc-refused="
+"""Precedes each service that the leader does not let the server serve."""
+WOKE = "evrpc-woke="
+"""Precedes the time of the server's last long pause; see `libevrpc/cluster/pauses.py`."""
 
-_RESERVED = (LIMIT, SHARE, FIXED_WEIGHT, NOT_READY, IDENTITY, CLAIM, GRANT)
+_RESERVED = (LIMIT, SHARE, FIXED_WEIGHT, NOT_READY, IDENTITY, CLAIM, GRANT, STATE, REFUSED, WOKE)
 _PERCENT = re.compile(r"[0-9]{1,3}(\.[0-9]{1,9})?")
 
 
@@ -42,6 +50,22 @@ def share_of(tags: Iterable[str]) -> float:
 def withheld_services(tags: Iterable[str]) -> list[str]:
     """Return the services of a server that is not ready; none for any other server."""
     return [tag.removeprefix(NOT_READY) for tag in tags if tag.startswith(NOT_READY)]
+
+
+def refused_services(tags: Iterable[str]) -> list[str]:
+    """Return the services that the leader does not let a server serve."""
+    return [tag.removeprefix(REFUSED) for tag in tags if tag.startswith(REFUSED)]
+
+
+def state_tag(service: str, state_id: str) -> str:
+    """Return the tag that says where a server keeps the values of a service."""
+    return f"{STATE}{state_id}:{service}"
+
+
+def states_in(tags: Iterable[str]) -> dict[str, str]:
+    """Return where a server keeps its values, by service."""
+    found = (tag.removeprefix(STATE).partition(":") for tag in tags if tag.startswith(STATE))
+    return {service: state_id for state_id, _, service in found}
 
 
 def own_tags(tags: Iterable[str]) -> tuple[str, ...]:

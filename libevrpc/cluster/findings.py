@@ -28,7 +28,7 @@ class Kind(StrEnum):
     STUCK = "stuck"
     DOWN = "down"
     UNSERVED = "unserved keys"
-    """A server has slots of a declared key that it neither serves nor hands over."""
+    """A server has slots of a declared key that it neither serves nor hands over, or is refused."""
     FAILING = "failing"
     REFUSED = "refused"
     """A service refuses the identity, arguments or method names of this caller's calls."""

@@ -26,7 +26,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from libevrpc.balancing.slots import KEY_SLOTS, SlotTable
-from libevrpc.balancing.tags import CLAIM, GRANT
+from libevrpc.balancing.tags import CLAIM, GRANT, refused_services
 from libevrpc.cluster.clustermap import ClusterMap
 
 _NUMBER, _SLOTS = "([0-9]{1,18})", "([A-Za-z0-9+/]{0,684}={0,2})"
@@ -105,6 +105,12 @@ def grants_in(tags: Iterable[str]) -> dict[str, Grant]:
         held, factor = _slots_of(each[7]), int(each[6] or USUAL_FACTOR)
         grants[each[8]] = Grant(each[1], each[2] == "1", joined, fence, hold, held, factor)
     return grants
+
+
+def known_claims(tags: tuple[str, ...]) -> dict[str, Claim]:
+    """Return a server's claims. Until it reports to a new leader, its grants stand for them."""
+    adopted = {name: Claim(each.session, each.wanted) for name, each in grants_in(tags).items()}
+    return adopted | claims_in(tags)
 
 
 def _text_of(slots: int) -> str:
@@ -223,6 +229,7 @@ class Owner:
         closing: the slots that it has to give up, and has not released yet.
         grant: its own in the newest map, if that has one.
         undeclared: the servers that offer the service without declaring its key.
+        is_refused: the leader gives it no slots, because the other servers have another database.
     """
 
     def __init__(self, service: str, address: str, new_session: Callable[[], str]) -> None:
@@ -230,6 +237,7 @@ class Owner:
         self.closing = 0
         self.grant: Grant | None = None
         self.undeclared: list[str] = []
+        self.is_refused = False
         self._service = service
         self._address = address
         self._new_session = new_session
@@ -279,7 +287,8 @@ class Owner:
         """Follow a newer committed map, or the first one of another cluster."""
         table = part.table_of(self._service)
         rows = [] if table is None else [part.servers[each] for each in table.members]
-        found = {row.address: grants_in(row.tags).get(self._service) for row in rows}
+        tags = {row.address: row.tags for row in rows}
+        found = {address: grants_in(each).get(self._service) for address, each in tags.items()}
         self._grants = {address: grant for address, grant in found.items() if grant}
         self.undeclared = sorted(found.keys() - self._grants) if self._grants else []
         self._owners = []
@@ -293,6 +302,7 @@ class Owner:
         self._held = _held_by_any(self._grants.values())
         old, new = self.grant, self._grants.get(self._address)
         self.grant = new = new if new is not None and new.session == self._session else None
+        self.is_refused = new is not None and self._service in refused_services(tags[self._address])
         if old is None or (new is not None and self._follows(old, new, was_owned)):
             return self._update()
         self._served = self.closing = 0
@@ -352,6 +362,8 @@ class Owner:
 
     def why_unserved(self, slot: int) -> str:
         """Return why a call has to wait for a slot. Its caller gets this, so it has no address."""
+        if self.is_refused:
+            return "the database of this server is not that of the service's other servers"
         if self._holder_of(slot):
             return "its former owner has not handed it over yet"
         if not self._wanted:

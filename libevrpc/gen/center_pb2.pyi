@@ -229,7 +229,7 @@ class MethodSpeed(_message.Message):
     def __init__(self, service: _Optional[str] = ..., method: _Optional[str] = ..., calls: _Optional[int] = ..., most_above_s: _Optional[float] = ..., most_below_s: _Optional[float] = ..., earlier_below_s: _Optional[float] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
-    __slots__ = ("not_ready", "centers", "places", "epoch", "in_map", "cluster_id", "version", "outdated")
+    __slots__ = ("not_ready", "centers", "places", "epoch", "in_map", "cluster_id", "version", "outdated", "expiry_s")
     NOT_READY_FIELD_NUMBER: _ClassVar[int]
     CENTERS_FIELD_NUMBER: _ClassVar[int]
     PLACES_FIELD_NUMBER: _ClassVar[int]
@@ -238,6 +238,7 @@ class ReportResponse(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     OUTDATED_FIELD_NUMBER: _ClassVar[int]
+    EXPIRY_S_FIELD_NUMBER: _ClassVar[int]
     not_ready: bool
     centers: _containers.RepeatedScalarFieldContainer[str]
     places: _containers.RepeatedScalarFieldContainer[str]
@@ -246,7 +247,8 @@ class ReportResponse(_message.Message):
     cluster_id: str
     version: int
     outdated: bool
-    def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ..., epoch: _Optional[int] = ..., in_map: _Optional[bool] = ..., cluster_id: _Optional[str] = ..., version: _Optional[int] = ..., outdated: _Optional[bool] = ...) -> None: ...
+    expiry_s: float
+    def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ..., epoch: _Optional[int] = ..., in_map: _Optional[bool] = ..., cluster_id: _Optional[str] = ..., version: _Optional[int] = ..., outdated: _Optional[bool] = ..., expiry_s: _Optional[float] = ...) -> None: ...
 
 class GoodbyeRequest(_message.Message):
     __slots__ = ("address", "session")

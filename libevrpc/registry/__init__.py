@@ -16,5 +16,5 @@ http_client.py, and with TLS, etcd's requests are translated to gRPC (backends/e
 
 A server's threads `libevrpc-report` and `libevrpc-announce` write to centers and to other
 registries, a client's `libevrpc-pull` and `libevrpc-watch` read from them, and `libevrpc-state`
-writes the state files.
+writes the state files. A server with a declared key gets its maps on `libevrpc-maps`.
 """

@@ -15,12 +15,18 @@ if TYPE_CHECKING:
 class SlotOwner(Protocol):
     """A service with a declared key, whose slots the centers assign; see `Owner`. Thread-safe.
 
+    `claim` and `loads` never wait for the service's calls, since a late report loses all its keys.
+
     Attributes:
+        state_id: where it keeps its values; empty if it has none. See `tags.STATE`.
         on_change: set by the registrar, and called on any thread when the claim may have changed.
+        may_save: set by the registrar; returns False while a pause may have got the server removed.
     """
 
     name: str
+    state_id: str
     on_change: Callable[[], object]
+    may_save: Callable[[], bool]
 
     def claim(self) -> Claim | None:
         """Return what to report."""

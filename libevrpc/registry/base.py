@@ -64,9 +64,11 @@ class Registrar(Protocol):
     """The server's end of a registry. Methods: any thread, one at a time."""
 
     was_accepted: bool
-    """The registry has accepted the announcement of a ready server. It never goes back."""
+    """The registry has accepted the announcement of a ready server, and has not contradicted it."""
     was_listed: bool
-    """It has also confirmed that it lists the server, which centers do only in a later answer."""
+    """It has also confirmed that it lists the server, which centers do only in a later answer.
+
+    This never goes back."""
 
     def start(self, announcement: Announcement, sample: Callable[[], LoadSample]) -> None:
         """Announce the server and keep it announced. Never blocks for the registry.

@@ -30,7 +30,7 @@ class KeyedService:
     After one of the three `start` methods, it is a `SlotOwner` if `owner` is set.
 
     Attributes:
-        on_change: see `SlotOwner`.
+        state_id, on_change, may_save: see `SlotOwner`.
     """
 
     def __init__(
@@ -43,7 +43,9 @@ class KeyedService:
     ) -> None:
         self.name = name
         self.owner: Owner | None = None
+        self.state_id = ""
         self.on_change: Callable[[], object] = bool
+        self.may_save: Callable[[], bool] = lambda: True
         self.slots = slots = Slots(name, key.spill, policy.context, wait_for)
         self.detours = Detours(slots, settings.drain_s)
         self.gate = Gate(
@@ -57,6 +59,7 @@ class KeyedService:
             self._release,
         )
         self._settings = settings
+        self._claim: Claim | None = None  # the owner's, after its last step
         self._meter_lock = threading.Lock()  # for reports and pages
 
     # -- the start ----------------------------------------------------------------------
@@ -75,6 +78,8 @@ class KeyedService:
         self.detours.forwarder = Forwarder(self._settings, address, self._count_forwarded)
         self.owner = self.detours.owner = Owner(self.name, address, lambda: secrets.token_hex(8))
         self.slots.fences = self.owner.fences
+        self.slots.may_save = lambda: self.may_save()  # The registrar replaces it.
+        self.state_id = self.slots.state_id
         return self.detours.forwarder
 
     def note_services(self, count: int) -> None:
@@ -91,15 +96,13 @@ class KeyedService:
 
     def claim(self) -> Claim | None:
         """See `Owner.claim`."""
-        with self.slots.lock:
-            return self.owner.claim if self.owner else None
+        return self._claim
 
     def loads(self) -> SlotLoads:
         """Return the load of the slots, and the number of values in memory."""
         with self._meter_lock:
             loads = self.gate.meter.last_period(monotonic_s())
-        with self.slots.lock:
-            values = sum(len(each.by_key) for each in self.slots.values.values())
+        values = sum(len(each.by_key) for each in self.slots.values.copy().values())
         return loads._replace(values=values)
 
     def want(self, wanted: bool) -> None:
@@ -111,13 +114,19 @@ class KeyedService:
         owner, forwarder = self.owner, self.detours.forwarder
         assert owner is not None
         assert forwarder is not None
-        undeclared = owner.undeclared
+        undeclared, was_refused = owner.undeclared, owner.is_refused
         # First, since a call may be forwarded to a new server as soon as that has a slot.
         forwarder.keep_only({row.address: row.tags for row in part.servers})
         self._step(lambda owner: owner.take(part))
         if new := sorted({*owner.undeclared}.difference(undeclared)):
             text = "%s: %s does not declare its key, so calls that arrive there miss their owner"
             log.warning(text, self.name, new[0])
+        if owner.is_refused and not was_refused:
+            text = (
+                "%s: this server gets no keys, since its database (id %s) is not that of the"
+                " service's other servers; give all of them the same setting database"
+            )
+            log.error(text, self.name, self.state_id)
 
     def _step(self, step: Callable[[Owner], Change]) -> None:
         owner, report = self.owner, None
@@ -140,6 +149,7 @@ class KeyedService:
         self.gate.share_workers(owner.served_count)
         self.handover.begin(slots_in(change.closed))
         self.detours.look_again()
+        self._claim = owner.claim
         self.on_change()
 
     # -- the end ------------------------------------------------------------------------
@@ -149,6 +159,11 @@ class KeyedService:
         """Whether the map still shows that this server wants slots."""
         grant = self.owner.grant if self.owner else None
         return grant is not None and grant.wanted
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Like `handover.is_busy`, but it does not wait for the lock if centers get reports."""
+        return self.handover.is_busy if self.owner is None else bool(self.owner.closing)
 
     def quit(self) -> None:
         """Give up all slots for good. `handover.is_busy` until they are released."""

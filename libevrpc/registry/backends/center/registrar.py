@@ -105,6 +105,8 @@ class CenterRegistrar(CenterThread):
     def close(self) -> None:
         """See `Registrar.close`."""
         self.end()
+        if self._owners is not None:
+            self._owners.close()
         if self._file is not None:
             self._file.flush(FLUSH_S)
 
@@ -117,12 +119,14 @@ class CenterRegistrar(CenterThread):
         self._do(self._reporter.start(monotonic_s()))
 
     def _follow_owners(self) -> None:
-        announced, link, reporter = self._announcement, self.link, self._reporter
+        announced, reporter = self._announcement, self._reporter
         assert announced is not None
-        if announced.owners and self._owners is None and link and reporter:
+        if announced.owners and self._owners is None and self.open_link and reporter:
             from libevrpc.registry.backends.center.owners import Owners
 
-            self._owners = Owners(link, reporter, self.timeouts.answer_s, self._report_claims)
+            self._owners = Owners(
+                announced.address, self._settings, reporter, self.post, self._report_claims
+            )
         if self._owners is not None:
             self._owners.follow(announced)
 
@@ -239,8 +243,8 @@ class CenterRegistrar(CenterThread):
         if self._owners is not None:
             services, claims = self._owners.announced(services, self._room_beside(tags))
             tags += claims
-        if not announced.ready:  # no client finds it, and operators still do
-            withheld = [each for each in announced.services if each not in services]
+        # No client finds these, and operators still do. A claim may come a moment after readiness.
+        if withheld := [each for each in announced.services if each not in services]:
             tags += _withheld(withheld, self._room_beside((*services, *tags)))
         rates = (load.service_rates.get(each, (0.0, 0.0)) for each in services)
         request = center_pb2.ReportRequest(
@@ -276,9 +280,11 @@ class CenterRegistrar(CenterThread):
                 request.recent_calls.extend(load.recent_calls.get(service, RecentCalls()))
 
         def confirm(response: Any, error: str) -> None:
-            if announced.ready and response is not None and not response.not_ready:
-                self.was_accepted = True
+            if announced.ready and not withheld and response is not None and not response.not_ready:
+                self.was_accepted = not response.outdated  # The leader may have refused it.
                 self.was_listed |= response.in_map and not response.outdated
+            if self._owners is not None and response is not None and response.expiry_s:
+                self._owners.pauses.set_expiry(response.expiry_s)
             take(response, error)
 
         self.link.ask(

@@ -156,7 +156,7 @@ class CenterThread:
             )
 
     def cluster(self) -> tuple[str, CenterList]:
-        """Return the id of the cluster that has answered, empty before that, and the centers."""
+        """Return the id of the cluster to compare with others, if any, and the centers."""
         raise AssertionError("for subclasses")
 
     def on_lost(self, center: str) -> None:
