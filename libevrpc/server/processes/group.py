@@ -7,7 +7,7 @@ the other process.
                     | stop DRAIN_S | abort | answer NUMBER CODE BYTES_OR_TEXT
                     | list_running NUMBER [FILTER]
     to the parent:  hooks RUNNING | ready ADDRESS | error TEXT | figures NUMBER FIELDS
-                    | families NUMBER LIST | exiting
+                    | families NUMBER LIST | exiting | saving | loss TEXT
                     | stopping DRAIN_S | steer NUMBER REQUEST WHO | gather NUMBER WITH_FAMILIES
                     | gather_running NUMBER [FILTER] | running NUMBER LIST | too_large TEXT
     before figures: unfinished COUNT | stuck COUNT | counters VALUES_BY_NAME
@@ -85,6 +85,7 @@ class _Child:
         self.address = ""
         self.ready_s = 0.0  # when it began to listen
         self.error = ""
+        self.loss = ""  # what it has lost if it ends before its next report
         self.figures = Figures()
         self.counters: dict[str, float] = {}  # these arrive before the other figures
         self.running: tuple[int, Sequence[Any]] = 0, ()  # its answer to the last `list_running`
@@ -160,6 +161,7 @@ class ProcessGroup:
 
     Attributes:
         failure: why the group has stopped the server; empty: it has not.
+        loss: what a child has lost in the stop of the server; empty if none has lost values.
     """
 
     def __init__(
@@ -172,6 +174,7 @@ class ProcessGroup:
         grace_s: float,
     ) -> None:
         self.failure = ""
+        self.loss = ""
         self._launcher = launcher
         self._grace_s = grace_s
         self._restart = RollingRestart()
@@ -364,6 +367,8 @@ class ProcessGroup:
                     log.info("process %d pid=%d listens on %s", child.number, child.pid, address)
                 case "error", text:
                     child.error = text
+                case "loss", text:
+                    child.loss = text
                 case "hooks", running:
                     child.in_hooks = running
                 case ["exiting"]:
@@ -490,6 +495,8 @@ class ProcessGroup:
         self._server.ended(child.number)
         with self._changed:
             del self._children[child.number]
+            if self._stopping and child.loss:
+                self.loss = f"{child.loss} in process {child.number}"
             self._child_ended.set()
             self._totals = added([self._totals, child.figures.ended()])
             self._changed.notify_all()

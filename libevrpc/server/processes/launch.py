@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from libevrpc.errors import ConfigError
 from libevrpc.net.listener import port_of, unbind
+from libevrpc.server import exits
 from libevrpc.server.dispatch_thread import SharedPort
 from libevrpc.server.monitoring.own_pages import ChildPlace
 from libevrpc.server.parts import ServerParts
@@ -140,6 +141,7 @@ def _child_server(parts: ServerParts, common: SharedPort, is_spawned: bool) -> C
         memory_bytes_max=parts.server.settings.process_memory_bytes_max,
         exit_s=exit_s,
         is_saving=parts.lifecycle.is_saving,
+        loss=lambda: exits.losses.get(parts.server, ""),
         abort=parts.lifecycle.abort,
         stop_drain_s=lambda: parts.state.drain_s,
         ended=lambda number: common.table.leave(number - 1),
@@ -186,3 +188,4 @@ def _stop_processes(parts: ServerParts, sockets: Sockets, drain_s: float) -> Non
         unbind(sock, endpoint)
     if parts.state.group is not None:
         parts.state.group.stop(drain_s, parts.lifecycle.hurry)
+    parts.lifecycle.note_loss(parts.state.group.loss if parts.state.group else "")
