@@ -49,7 +49,7 @@ from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.observe.call_log import ClientCallLog
 from libevrpc.observe.failure_counts import Cause, cause_of_answer
-from libevrpc.protocols.engine import NO_DEADLINE_S, NOT_SERVED_MARK, RequestExtras
+from libevrpc.protocols.engine import NO_DEADLINE_S, NOT_SERVED_MARK, SEVERAL_FIELD, RequestExtras
 from libevrpc.protocols.events import IdleProcess, Reply
 from libevrpc.protocols.prpc.extensions import MOVED_FIELD, read_idle
 
@@ -138,6 +138,7 @@ class Attempts:
         self._extras: RequestExtras | None = None
         self._log: ClientCallLog | None = None
         self._endpoint: Endpoint | None = None  # of the latest try
+        self._has_asked = False  # see `Router.must_ask`
         if options.awaited is not None:
             options.awaited[options] = now_s
         may_be_too_long = len(payload) > options.settings.request_bytes_max
@@ -277,9 +278,13 @@ class Attempts:
             extras = extras or RequestExtras()
             size = len(self._payload) + len(extras.attachment)
             self._log.on_request(endpoint.address, size, extras.log_id, timeout_ms)
+        metadata = options.metadata
+        if options.router.has_several and options.router.must_ask(options.spec):
+            self._has_asked = True
+            metadata = {**(metadata or {}), SEVERAL_FIELD: "1"}
         try:
             frame = options.spec.encoder.encode(
-                call.correlation_id, self._payload, timeout_ms, options.metadata, self._extras
+                call.correlation_id, self._payload, timeout_ms, metadata, self._extras
             )
             if options.metadata and len(frame) > options.settings.frame_bytes_max:
                 text = f"request of {len(frame)} bytes, limit {options.settings.frame_bytes_max}"
@@ -299,6 +304,8 @@ class Attempts:
         """Report a try that is done to the router, and return what follows from it."""
         reply = call.reply
         stream = self.stream
+        if self._has_asked and reply is not None and not reply.error_code:
+            self.options.router.accepted.add(self.options.spec.service)
         if reply is None or call.failure is not None or reply.error_code or self.oneway:
             self._endpoint = self._endpoint or call.endpoint
             if stream is not None:

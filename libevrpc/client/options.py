@@ -183,6 +183,7 @@ class CallOptions:
             or self.hedged
             or self.in_broadcast
             or is_counted
+            or self.router.must_ask(self.spec)
         )
 
     def set_timeout(self, timeout_s: float) -> None:

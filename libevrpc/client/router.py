@@ -17,6 +17,7 @@ from libevrpc.call.nested import Dependencies
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import Recall
 from libevrpc.channel.pending import ClientCall
+from libevrpc.client.method import MethodSpec
 from libevrpc.client.not_served import Refusals
 from libevrpc.client.outbox import Outbox
 from libevrpc.clock import monotonic_s
@@ -53,6 +54,13 @@ def _is_same_server(listed: Endpoint | None, dialled: Endpoint) -> bool:
     if listed is None or listed.transport != dialled.transport:
         return False
     return listed.tags == dialled.tags or identity_in(listed.tags) == identity_in(dialled.tags)
+
+
+def _is_one_server(endpoints: Collection[Endpoint]) -> bool:
+    """Return True for one address, or for one of IPv4 and one of IPv6 with the same port."""
+    hosts = {each.host or each.path for each in endpoints}
+    families = {":" in each for each in hosts}
+    return len({each.port for each in endpoints}) == 1 and len(hosts) == len(families)
 
 
 def _after_ping(channel: Channel, then: Callable[[], object]) -> None:
@@ -141,6 +149,9 @@ class Router(RouterCore):
         retries_max: how often a call may be tried again.
         moves_calls: a call that waits may go to an idle process, whatever the balancer has chosen.
         redirects: a server lacks a service or method, so calls use `pick_for` instead of `pick`.
+        has_several: the list may have several servers, and is not from centers.
+        on_several: called when that becomes true; None if it never does.
+        accepted: the services that have answered a call with `SEVERAL_FIELD`.
     """
 
     __slots__ = ("__dict__", "__weakref__", "redirects")  # C reads only slots
@@ -201,6 +212,9 @@ class Router(RouterCore):
         self._refusals = Refusals()  # All services of a fixed list share one router.
         self.redirects = False
         self.moves_calls = False
+        self.has_several = False
+        self.on_several: Callable[[], object] | None = None
+        self.accepted: set[str] = set()
 
     # -- endpoints ----------------------------------------------------------------------
 
@@ -219,6 +233,11 @@ class Router(RouterCore):
         with self._lock:
             if self.closed:
                 return
+            if self.on_several is not None:  # before any call can choose a further server
+                had_several = self.has_several
+                self.has_several = not _is_one_server(endpoints.endpoints)
+                if self.has_several and not had_several:
+                    self.on_several()
             self._balancer._update_(endpoints)
             self._endpoints = endpoints.endpoints
             self._has_slots = endpoints.slots is not None
@@ -280,6 +299,13 @@ class Router(RouterCore):
         if self._cached:
             return False
         return self.closed or any(each.address == endpoint.address for each in self._endpoints)
+
+    def must_ask(self, spec: MethodSpec) -> bool:
+        """Return whether a call needs `SEVERAL_FIELD`, so that an owner of all keys refuses it.
+
+        A service's calls go without the field once one has succeeded, and then cost nothing more.
+        """
+        return self.has_several and spec.features.metadata and spec.service not in self.accepted
 
     def has_untried(self, tried: Collection[Endpoint]) -> bool:
         """Return whether there is an endpoint that is not among `tried`."""

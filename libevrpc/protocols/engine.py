@@ -29,7 +29,9 @@ caller sees it."""
 OPTIONS_FIELD, BROADCAST_FIELD = "evrpc-options", "evrpc-broadcast"
 TYPES_FIELD = "evrpc-types"
 """Says that the caller has classes for its values; see `WithTypes`."""
-CONDITION_FIELDS = frozenset({OPTIONS_FIELD, BROADCAST_FIELD, TYPES_FIELD})
+SEVERAL_FIELD = "evrpc-several"
+"""Says that the client has several servers, which it has not learned from centers."""
+CONDITION_FIELDS = frozenset({OPTIONS_FIELD, BROADCAST_FIELD, TYPES_FIELD, SEVERAL_FIELD})
 """These stay in the metadata of a request until the server has checked them; see prpc/README.md."""
 PROCESS_FIELD = "x-evrpc-process"
 """In the reply to a broadcast: the server's id, the number of the process, and all that run."""

@@ -20,6 +20,13 @@ def client():
         yield made
 
 
+@pytest.fixture
+def of_one_server():
+    """A client that keeps the options of a method before any call has succeeded."""
+    with RpcClient("127.0.0.1:1") as made:
+        yield made
+
+
 def options_of(client, method="Foo.x"):
     return client._options_and_request_(method, (), {})[0]
 
@@ -39,13 +46,15 @@ def on_loop(client, world, action):
     return "".join(errors)
 
 
-def test_calls_share_their_options_until_the_time_out_changes(client):
+def test_calls_share_their_options_until_the_time_out_changes(of_one_server):
+    client = of_one_server
     assert options_of(client) is options_of(client)
     client.timeout_s = 0.5
     assert options_of(client).timeout_s == 0.5
 
 
-def test_only_so_many_methods_are_kept(client, monkeypatch):
+def test_only_so_many_methods_are_kept(of_one_server, monkeypatch):
+    client = of_one_server
     monkeypatch.setattr(module, "_SPECS_KEPT_MAX", 2)
     first = options_of(client)
     options_of(client, "Foo.y")

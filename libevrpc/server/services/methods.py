@@ -55,6 +55,8 @@ class MethodEntry:
         batcher: the `Batcher` of a handler that is batched.
         gate: `Gate.in_front_of`, if its service declares a key; see `keys/gate.py`.
         has_owners: that key may not spill.
+        keeps_state: it may not spill, and the object has a `PerKey`.
+        request_type: the descriptor of its request, or the hints of its parameters if it is typed.
         check_forwarder: takes a forwarded request's head and the names in its peer's certificate,
             and returns why it is refused. None: the method takes no forwarded calls.
         decode_result: of a typed method: reads a result in a content type.
@@ -104,6 +106,7 @@ class MethodEntry:
         "inline",
         "internal",
         "is_async",
+        "keeps_state",
         "keyword_places",
         "latency",
         "limiter",
@@ -111,6 +114,7 @@ class MethodEntry:
         "needs_admission_checks",
         "queue",
         "refusals",
+        "request_type",
         "service",
         "shape",
         "streams",
@@ -135,6 +139,7 @@ class MethodEntry:
         streams: Streams = UNARY,
         batcher: Any = None,
         doc: str = "",
+        request_type: Any = None,
     ) -> None:
         if inline and batcher is not None:
             raise UsageError(f"{service}.{method} is batched, so it cannot be inline")
@@ -154,7 +159,8 @@ class MethodEntry:
         self.batcher = batcher
         self.doc = doc
         self.gate: Callable[[MethodEntry, Any], Callable[[Any, Any], Any]] | None = None
-        self.has_owners = False
+        self.has_owners = self.keeps_state = False
+        self.request_type = request_type
         self.check_forwarder: Callable[[Any, tuple[str, ...]], RpcError | None] | None = None
         self.decode_result: Callable[[bytes, int], Any] | None = None
         self.keyword_places: dict[str, float] = {}
