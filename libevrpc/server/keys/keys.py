@@ -20,6 +20,7 @@ from libevrpc.server.keys.per_key import PerKey
 from libevrpc.server.keys.service import KeyedService, unowned_text
 from libevrpc.server.keys.values import OWN_STATE, KeyCount
 from libevrpc.server.services.methods import MethodEntry
+from libevrpc.server.services.stateful import mark_stateful
 from libevrpc.server.waiting import InterruptibleEvent
 
 SERVICES_MAX = 32
@@ -103,6 +104,8 @@ class Keys:
             raise UsageError(f"{name}: a server has at most {SERVICES_MAX} services with a key")
         states = [each for each in getattr(target, "__dict__", {}).values() if type(each) is PerKey]
         _check_features(key, entries)
+        if states and not key.spill:
+            mark_stateful(key, entries)
         for state in states:
             state._check_spill_(name, key.spill)
         service = KeyedService(name, key, self._settings, self._policy, self._wait_for)
