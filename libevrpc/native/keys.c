@@ -1,4 +1,4 @@
-/* Gate of server/keys/gate.py, and PerKey and Hold of per_key.py there, for a call that need not wait. */
+/* Gate of server/keys/gate.py, and PerKey and Hold there, for a call that need not wait. */
 #include "native.h"
 
 /* Take the lock of a `Slots`; return NULL after an error. The caller keeps the `Slots` alive. */
@@ -81,28 +81,30 @@ PyObject *leave_gate(PyObject *reference, PyObject *const *arguments, size_t cou
 
 PyObject *make_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
   if (count != 2 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
-  PyTypeObject *type = checked(CONSTANT("server.keys.per_key", Hold), &PyType_Type);
+  PyObject *per_key = arguments[0];
+  PyTypeObject *type = checked(GET(per_key, _hold_), &PyType_Type);
   PyObject *hold = type && !PyErr_Occurred() ? type->tp_alloc(type, 0) : NULL;
-  SET(hold, per_key, arguments[0]);
+  SET(hold, per_key, per_key);
   SET(hold, key, arguments[1]);
   SET(hold, shared, Py_False);
   if (PyErr_Occurred()) Py_CLEAR(hold);
   return hold;
 }
 
-/* Return the plain call that the handler serves, or NULL. */
+/* Return the plain call that the handler serves, or NULL; also if it has a turn to end first. */
 static PyObject *plain_call(void) {
   PyObject *variable = CONSTANT("call.scope", SCOPE), *scope = NULL;
   if (PyErr_Occurred() || PyContextVar_Get(variable, NULL, &scope) || !scope) return NULL;
   PyObject *call = scope == Py_None ? Py_None : GET(scope, call);
   PyObject *method = call == Py_None ? NULL : GET(call, entry);
-  call = method && !IS(method, is_async) ? Py_NewRef(call) : NULL;
+  call = method && !IS(method, is_async) && GET(call, turn) == Py_None ? Py_NewRef(call) : NULL;
   Py_DECREF(scope);
   return call;
 }
 
 PyObject *enter_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
-  PyObject *call = count == 1 && !keywords ? plain_call() : NULL;
+  bool is_plain = count == 1 && !keywords && (PyObject *)Py_TYPE(arguments[0]) == CONSTANT("server.keys.holds", Hold);
+  PyObject *call = is_plain ? plain_call() : NULL;
   PyObject *visit = call ? Py_XNewRef(visit_of(call)) : NULL;
   PyObject *value = NULL;
   if (visit && PyTuple_GET_ITEM(visit, 1) == GET(arguments[0], key)) {
@@ -123,16 +125,4 @@ PyObject *enter_hold(PyObject *reference, PyObject *const *arguments, size_t cou
   Py_XDECREF(visit);
   Py_XDECREF(call);
   return value || PyErr_Occurred() ? value : PyObject_Vectorcall(reference, arguments, count, keywords);
-}
-
-PyObject *leave_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
-  if (count != 4 || keywords || GET(arguments[0], entry) == Py_None)
-    return PyErr_Occurred() ? NULL : PyObject_Vectorcall(reference, arguments, count, keywords);
-  PyObject *hold = arguments[0], *entry = GET(hold, entry), *values = GET(entry, values);
-  Lock *lock = lock_of(GET(hold, slots));
-  if (!lock) return NULL;
-  bool leaves = !PyDict_Size(GET(entry, waiters)) && PyDict_Size(GET(values, by_key)) <= integer(GET(values, kept_max));
-  if (leaves) Py_XDECREF(pop(GET(entry, holders), GET(hold, call)));
-  unlock(lock);
-  return leaves || PyErr_Occurred() ? result_of(Py_None) : PyObject_Vectorcall(reference, arguments, count, keywords);
 }

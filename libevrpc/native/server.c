@@ -20,7 +20,8 @@ typedef struct {
 
 typedef struct {
   PyObject_HEAD
-  PyObject *owner, *request, *entry, *scope, *controller, *number, *encoded_reply, *on_cancel, *visit;
+  PyObject *owner, *request, *entry, *scope, *controller, *number, *encoded_reply, *on_cancel;
+  PyObject *visit, *turn, *commits;
   END_OF_OBJECTS;
   double arrived_s, deadline_s, started_s, returned_s;
   unsigned long thread;
@@ -327,7 +328,8 @@ static bool end_run(Call *self, PyObject *result) {
     outcome = CALL(error_of, SELF, error, Py_None, Py_True);
     Py_DECREF(error);
   }
-  bool finished = outcome && finish(table, self, outcome);
+  bool has_held = self->turn != Py_None || self->commits != Py_None;
+  bool finished = outcome && (has_held ? DO(answer, SELF, outcome) : finish(table, self, outcome));
   Py_XDECREF(outcome);
   return finished;
 }
@@ -382,6 +384,8 @@ static PyMemberDef Call_members[] = {
     OBJECT(Call, encoded_reply),
     OBJECT(Call, on_cancel),
     OBJECT(Call, visit),
+    OBJECT(Call, turn),
+    OBJECT(Call, commits),
     VALUE(Call, T_DOUBLE, arrived_s),
     VALUE(Call, T_DOUBLE, deadline_s),
     VALUE(Call, T_DOUBLE, started_s),

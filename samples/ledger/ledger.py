@@ -1,5 +1,6 @@
 """Two services that keep accounts in memory: `libevrpc serve ledger:Usage ledger:Wallet`."""
 
+import math
 from typing import Annotated
 
 from msgspec import Meta
@@ -17,7 +18,7 @@ class Usage:
 
     def __init__(self) -> None:
         self._store = Store("usage_counts")
-        self._rows = libevrpc.PerKey(self._store.load, self._store.write)
+        self._rows = libevrpc.PerKey(self._store.load, self._store.write, save_within_s=math.inf)
 
     @libevrpc.on_start
     def open(self) -> None:

@@ -1,6 +1,7 @@
 """Serve counters by key, as a typed and a protobuf service, with a store for all processes."""
 
 import asyncio
+import math
 import os
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -69,9 +70,13 @@ class Counter:
     def __init__(self) -> None:
         self._counts: libevrpc.PerKey[str, Count]
         if stage().setup.async_store:
-            self._counts = libevrpc.PerKey(self._load_async, self._save_async, size_max=SIZE_MAX)
+            self._counts = libevrpc.PerKey(
+                self._load_async, self._save_async, save_within_s=math.inf, size_max=SIZE_MAX
+            )
         else:
-            self._counts = libevrpc.PerKey(self._load, self._save, size_max=SIZE_MAX)
+            self._counts = libevrpc.PerKey(
+                self._load, self._save, save_within_s=math.inf, size_max=SIZE_MAX
+            )
 
     def _load(self, key: str, fence: int) -> Count:
         stage().record(Used("load", key, os.getpid(), fence=fence))

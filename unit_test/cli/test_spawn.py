@@ -44,7 +44,7 @@ SLOW_SAVES = """
 @libevrpc.service(key="key")
 class Counts:
     def __init__(self):
-        self._values = libevrpc.PerKey(lambda key, fence: [], self._save)
+        self._values = libevrpc.PerKey(lambda key, fence: [], self._save, save_within_s=3600)
 
     def _save(self, key, value):
         threading.Event().wait(0.5)

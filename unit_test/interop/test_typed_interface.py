@@ -64,7 +64,7 @@ from libevrpc import RPCClient  # wrong
 @libevrpc.service(key="user", spill=False)
 class Quota:
     def __init__(self) -> None:
-        self.plain = libevrpc.PerKey(self.load, self.save, size_max=10)
+        self.plain = libevrpc.PerKey(self.load, self.save, save_within_s=60, size_max=10)
         self.awaited = libevrpc.PerKey(self.load_async)
     def load(self, user: str, fence: int) -> list[int]: return [fence]
     async def load_async(self, user: str, fence: int) -> list[int]: return [fence]

@@ -70,8 +70,8 @@ def test_no_count_is_lost_or_given_twice(tmp_path, caplog, monkeypatch, seed):
         if not ended.is_set() and faults.random() < 0.02:
             raise OSError("the database is away")
 
-    monkeypatch.setattr("libevrpc.server.keys.values.SAVE_AGAIN_S", 0.01)
-    monkeypatch.setattr("libevrpc.server.keys.handover.SAVE_AGAIN_S", 0.01)
+    monkeypatch.setattr("libevrpc.server.keys.slots.TICK_S", 0.01)
+    monkeypatch.setattr("libevrpc.server.keys.handover.TICK_S", 0.01)
     rng, faults = random.Random(seed), random.Random(seed)
     store, given, ended = Store(), [], threading.Event()
     store.before_save = spoil

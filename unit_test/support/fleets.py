@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import itertools
+import math
 import shutil
 import threading
 from collections.abc import Iterable, Iterator
@@ -141,7 +142,7 @@ class Counter:
 
     def __init__(self, store, size_max=10_000):
         self._store = store
-        self._counts = PerKey(self._load, self._save, size_max=size_max)
+        self._counts = PerKey(self._load, self._save, save_within_s=math.inf, size_max=size_max)
         self.entered, self.release = [], threading.Event()
 
     def _load(self, user, fence):

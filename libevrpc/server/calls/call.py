@@ -16,6 +16,7 @@ These are the combinations:
     waiting   it is queued or postponed      it is released, and its handler never runs
     running   the handler works              the handler goes on, and its result is dropped
     returned  the reply is being encoded,    it is released
+              or waits for its commit,
               or is deferred
 
 A call that is `SetAside` counts as returned, until it ends or its host restarts it.
@@ -73,6 +74,7 @@ from libevrpc.protocols.engine import EXPIRED, Callee, NotServedError, Outcome, 
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
+from libevrpc.server.calls.commits import Commit, check_not_changing
 from libevrpc.server.calls.controller import EndHooks, ServerController, controlled_by
 from libevrpc.server.calls.escapes import Escapes, hop_of
 from libevrpc.server.calls.overload import Ticket
@@ -209,12 +211,15 @@ class CallCore:
         controller: the handler's; None until it is needed, and once the call is released.
         on_cancel: cancels its task, or its request to the owner of its key.
         visit: its service's `Slots`, its key, slot and fence, while it may hold that key's value.
+        turn: the `Hold` that it keeps after its block, until its result is encoded or it waits.
+        commits: the last `Commit` of each `PerKey` whose value it has seen; None: there is none.
         encoded_reply: the outcome of its result, if that was encoded for the interceptors.
         needs_recording: its end cannot skip `CallTable.record`; see `shortcuts`.
     """
 
     __slots__ = (
         "arrived_s",
+        "commits",
         "controller",
         "deadline_s",
         "encoded_reply",
@@ -228,6 +233,7 @@ class CallCore:
         "scope",
         "started_s",
         "thread",
+        "turn",
         "visit",
     )
 
@@ -239,6 +245,8 @@ class CallCore:
     encoded_reply: Outcome | None
     on_cancel: Callable[[ServerCall], object] | None
     visit: tuple[Any, Any, int, int] | None
+    turn: Any
+    commits: dict[object, Commit] | None
     number: int
     thread: int
     arrived_s: float
@@ -252,6 +260,7 @@ class CallCore:
     new_controller: Callable[[], ServerController]
     note_duration: Callable[[float], None]
     finish_run: Callable[[object, BaseException | None], bool]
+    answer: Callable[[Outcome], bool]
     error_of: Callable[[BaseException, ServerController | None, bool], RpcError]
     after_run: Callable[[Context | None], None]
     within_limit: Callable[[Outcome], Outcome]
@@ -307,6 +316,8 @@ class CallCore:
                 outcome = self.entry.encode(result, self.request.head.content_type)
         except BaseException as exc:  # noqa: BLE001 - it is logged
             outcome = self.error_of(exc, None, True)
+        if self.turn is not None or self.commits is not None:
+            return self.answer(outcome)
         return self.owner.finish(self, outcome)
 
     def encode_body(self, result: object, /) -> Outcome:
@@ -493,15 +504,35 @@ class ServerCall(CallCore):
             if error is None and controller._deferred_ and not self.deferral_over:
                 return False
         if error is not None:
-            return self.owner.finish(self, self.error_of(error, controller, in_reply=False))
-        if reply is not None:
-            return self.owner.finish(self, reply)
-        return self.owner.finish(self, self.outcome_of(result, controller))
+            return self.answer(self.error_of(error, controller, in_reply=False))
+        return self.answer(self.outcome_of(result, controller) if reply is None else reply)
+
+    def answer(self, outcome: Outcome) -> bool:
+        """Finish the call, once all that it has seen is committed; return False if it has ended.
+
+        It keeps no thread meanwhile. An error waits too, since it may tell of a change.
+        """
+        self.end_turn()
+        for commit in list(self.commits.values()) if self.commits else ():
+            if not (commit.is_over or self.ended):
+                self.run_over = bool(self.returned_s)
+                go_on = partial(self.owner.host.loop.post, partial(self.answer, outcome))
+                commit.call_when_over(go_on)
+                return True
+            if commit.failure is not None:
+                outcome = _sendable(RpcError(*commit.failure), {})
+        return self.owner.finish(self, outcome)
+
+    def end_turn(self) -> None:
+        """Let other calls have the values whose blocks are over. Thread-safe."""
+        if (turn := self.turn) is not None:
+            turn.release()
 
     def after_run(self, context: Context | None) -> None:
         """Release a call that its run has not finished, or wait for its deferred reply."""
         if self.owner.abandoned:
             end_child(None)
+        self.end_turn()
         self.returned_s = self.returned_s or monotonic_s()
         if self.number not in self.owner.in_flight:
             self.release()
@@ -568,8 +599,32 @@ class ServerCall(CallCore):
                 hook(message)
         return message
 
-    def encode_message(self, message: object) -> bytes:
+    def next_message(self) -> bytes | None:
+        """Wait for a request of the stream; return None after the last one."""
+        assert self.stream is not None
+        self.end_turn()
+        return self.stream.receive()
+
+    def send_message(self, message: object) -> None:
+        """Send a response of the stream, once all that the call has seen is committed."""
+        assert self.stream is not None
+        data = self._encode_message(message)
+        for commit in list(self.commits.values()) if self.commits else ():
+            commit.wait(self.scope)
+        self.stream.send(data)
+
+    async def send_message_async(self, message: object) -> None:
+        """See `send_message`."""
+        assert self.stream is not None
+        data = self._encode_message(message)
+        for commit in list(self.commits.values()) if self.commits else ():
+            await commit.wait_async(self.scope)
+        await self.stream.send_async(data)
+
+    def _encode_message(self, message: object) -> bytes:
         """Show a response of the stream to the interceptors, and encode it."""
+        if self.visit is not None:
+            check_not_changing(self, "a message")
         controller = self.controller
         if controller is not None and controller._aborted_:  # the handler has caught the exception
             raise controller.failure or self.cancel_error()
@@ -586,6 +641,7 @@ class ServerCall(CallCore):
         except RpcError as error:
             self.log_unsendable(error)
             raise
+        self.end_turn()
         return data
 
     # -- outcomes -----------------------------------------------------------------------
@@ -702,6 +758,7 @@ class ServerCall(CallCore):
         self, result: object, error: RpcError | None, controller: ServerController
     ) -> bool:
         """Send or hold a deferred result or error; return False if it is late. Thread-safe."""
+        check_not_changing(self, "a deferred reply")
         if self._holds_reply and not self.ended:
             with self.owner.lock:
                 is_first, self._is_answered = not self._is_answered, True
@@ -734,7 +791,7 @@ class ServerCall(CallCore):
         self, result: object, error: RpcError | None, controller: ServerController
     ) -> bool:
         # A late error still passes `error_of`, which resets a raw stream, unless a reply was sent.
-        if self.ended and (error is None or self.replied_early):
+        if self.replied_early or (self.ended and error is None):
             return False
         if error is None:
             outcome = self.outcome_of(result, controller)
@@ -742,7 +799,7 @@ class ServerCall(CallCore):
                 error = outcome
         else:
             outcome = self.error_of(error, controller, in_reply=False)
-        if sent := self.owner.finish(self, outcome):
+        if sent := self.answer(outcome):
             self.replied_early = True
             controller._drop_cancel_hooks_()
             self._settle(result, error)

@@ -14,7 +14,7 @@ from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.endings import Moved
 from libevrpc.server.keys.forwarding import Forwarder
 from libevrpc.server.keys.gate import refuse
-from libevrpc.server.keys.values import Slots
+from libevrpc.server.keys.slots import Slots
 
 WAITING_MAX = 65_536
 """Most calls of a service that wait for an owner; further ones are refused."""
@@ -84,10 +84,9 @@ class Detours:
         detour = _Detour(call, slot, call.arrived_s + wait_s, again_s=again_s)
         with self._slots.lock:
             holder = self.owner.other_holder(slot) if self.owner and call.stream is None else ""
-        head = call.request.head
-        if type(head) is Forwarded and head.fence == _FOR_HOLDER:
-            refuse(call, Moved.from_errno(Errno.STOPPING, "this server has closed the slot"))
-        elif holder:  # A hand-over of many values takes long, and the holder serves meanwhile.
+        if holder and not _is_for_holder(
+            call
+        ):  # A hand-over of many values takes long, and it serves meanwhile.
             assert self.forwarder is not None
             self.forwarder.forward(call, holder, _FOR_HOLDER, lambda _: self._route(detour))
         else:
@@ -115,13 +114,19 @@ class Detours:
                 return
             sent_fence = head.fence if type(head) is Forwarded else 0
             target = self.owner.other_owner(detour.slot, sent_fence) if self.owner else None
+            # The hand-over opens a closed slot again if its saves fail or wait for such a call.
+            if is_closed := detour.slot in self._slots.closed and call.stream is None:
+                self._slots.closed[detour.slot] = True
+                target = None
             has_failed = target is not None and target == detour.unreachable
             may_go = target is not None and not (
                 (has_failed or call.stream) and now_s < detour.again_s
             )
             is_hopeless = has_failed and (self.is_final or now_s >= detour.patient_until_s)
-            error = None
-            if is_hopeless or not may_go:
+            error: RpcError | None = None
+            if _is_for_holder(call) and not is_closed:
+                error = Moved.from_errno(Errno.STOPPING, "this server has released the slot")
+            elif is_hopeless or not may_go:
                 error = self._refusal(detour, has_failed, is_hopeless or now_s >= detour.until_s)
                 if error is None:
                     self._waiting[detour] = None
@@ -168,3 +173,8 @@ class Detours:
             waiting, self._waiting = self._waiting, {}
         for detour in waiting:
             self._route(detour)
+
+
+def _is_for_holder(call: ServerCall) -> bool:
+    head = call.request.head
+    return type(head) is Forwarded and head.fence == _FOR_HOLDER

@@ -15,7 +15,7 @@ from libevrpc.native import accelerated
 from libevrpc.server.calls.call import ServerCall, SetAside
 from libevrpc.server.calls.endings import Refusal
 from libevrpc.server.calls.policy import CallPolicy
-from libevrpc.server.keys.values import Slots
+from libevrpc.server.keys.slots import Slots
 from libevrpc.server.services.methods import MethodEntry
 
 _NO_KEY = LookupError, AttributeError, TypeError, ValueError

@@ -3,7 +3,9 @@
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
 from logging import ERROR, WARNING
+from math import inf
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode
@@ -12,7 +14,8 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.endings import Interruption
 from libevrpc.server.keys.gate import end_visit
-from libevrpc.server.keys.values import SAVE_AGAIN_S, SAVES_MAX, Entry, KeyCount, Slots
+from libevrpc.server.keys.slots import SAVES_MAX, TICK_S, KeyCount, Slots
+from libevrpc.server.keys.values import DROP_COST, Entry
 
 log = get_logger(__name__)
 
@@ -20,27 +23,49 @@ LOOK_S = 0.005
 """How often closed slots are looked at. So no call has to announce its end."""
 
 SAVE_PATIENCE_S = 5.0
-"""A save gets this long even after `drain_s`, since it may only begin then."""
+"""A stop gives a save this long even after `drain_s`, since it may only begin then."""
 
 BACKLOG_MAX = 2 * SAVES_MAX
 """No further slot is closed while so many saves wait for a thread. A call for a closed slot waits
 for them, and all saves of a server together can take longer than its time-out."""
 
+CALL_PATIENCE_S = 0.5
+"""A slot that has waited so long for its saves serves its waiting calls again, since a save may be
+among their callers. The time doubles with each try, so that slow saves succeed in the end."""
+
+_LEAVE_S = 1.0
+"""How long a stop waits for a handler whose call it has ended to leave its hold."""
+
 _KEYS_LOGGED = 5
+
+
+@dataclass(slots=True, eq=False)
+class _Slot:
+    """A slot that is not released yet, with its fence, and when it was last closed or opened."""
+
+    number: int
+    fence: int = 0
+    since_s: float = 0.0
+    patience_s: float = CALL_PATIENCE_S
 
 
 class Handover:
     """Closes slots as fast as they can be saved, waits for their calls, and saves their values.
 
-    `drain_s` after closing a slot, it ends the remaining calls, and abandons the values that are
-    held or cannot be saved. Values that only wait for a thread are still saved, as long as the
-    saves make progress.
+    `drain_s` after closing a slot, it ends the remaining calls. A slot is released only when its
+    answered changes are saved. While they cannot be, it is opened and served again. Only a stop
+    gives such changes up.
 
     Args:
-        drain_s: the setting, which a stop replaces by its own.
         unfinished: returns all calls of the server.
-        on_closed: runs when slots have been closed, under the lock.
+        on_change: runs when slots have been closed or opened, under the lock.
         release: takes the set of slots that are done, under the lock.
+
+    Attributes:
+        drain_s: the setting, which a stop replaces by its own.
+        give_up_s: when a stop abandons the values that are held or cannot be saved. Those that only
+            wait for a thread are still saved, as long as the saves make progress.
+        moved_s: when slots were last given up or released.
     """
 
     def __init__(
@@ -48,13 +73,16 @@ class Handover:
         slots: Slots,
         drain_s: float,
         unfinished: Callable[[], Iterable[ServerCall]],
-        on_closed: Callable[[], object],
+        on_change: Callable[[], object],
         release: Callable[[int], object],
     ) -> None:
         self.drain_s = drain_s
-        self._open: deque[int] = deque()  # the slots that are served until their turn
-        self._closed: dict[int, float] = {}  # when each of the others was closed
-        self._on_closed = on_closed
+        self.give_up_s = inf
+        self.moved_s = 0.0
+        self._open: deque[_Slot] = deque()  # served until their turn
+        self._closed: dict[int, _Slot] = {}
+        self._opened_again: deque[_Slot] = deque()  # the oldest first
+        self._on_change = on_change
         self._slots = slots
         self._unfinished = unfinished
         self._release = release
@@ -64,11 +92,13 @@ class Handover:
     def is_busy(self) -> bool:
         """Whether a slot is not released yet. Not under the lock."""
         with self._slots.lock:
-            return bool(self._open or self._closed)
+            return bool(self._open or self._closed or self._opened_again)
 
     def begin(self, slots: Iterable[int]) -> None:
         """Take over slots that the server gives up. Under the lock."""
-        self._open.extend(slots)
+        if new := [_Slot(each) for each in slots]:
+            self._open.extend(new)
+            self.moved_s = monotonic_s()
 
     def go_on(self) -> None:
         """Make sure that the thread works on these slots. Not under the lock."""
@@ -77,77 +107,120 @@ class Handover:
 
     def drop_all(self, reason: str) -> Callable[[], None]:
         """Forget all values unsaved, under the lock; return what ends the calls, outside of it."""
-        self._close(len(self._open))
-        self._closed.clear()
+        self._open.extend(self._opened_again)
+        self._close(len(self._open), monotonic_s())
+        for each in (self._opened_again, self._closed, self._slots.closed):
+            each.clear()
         calls = self._cut_off(range(len(self._slots.visits)))
         entries = [entry for each in self._slots.entries.values() for entry in each]
-        self._forget(entries, reason)
-        return lambda: self._report(calls, entries, reason)
+        lost = self._forget(entries, reason)
+        return lambda: self._report(calls, entries, lost, reason)
 
     def _work(self) -> None:
         reason = "a call or a save has not succeeded within drain_s of the hand-over"
+        slots = self._slots
         while self.is_busy:
-            with self._slots.lock:
+            with slots.lock:
                 now_s = monotonic_s()
-                self._close(self._count_due(now_s))
-                late = {slot for slot, at_s in self._closed.items() if now_s >= at_s + self.drain_s}
-                calls = self._cut_off({slot for slot in late if self._slots.visits[slot]})
-                lost = self._save_idle(late, now_s)
-                self._forget(lost, reason)
-            self._report(calls, lost, reason)  # first: a stop ends as soon as all is released
-            self._slots.saves.run_if_threadless()
-            with self._slots.lock:
+                self._queue_again(now_s)
+                self._close(self._count_due(now_s), now_s)
+                late = {
+                    n for n, each in self._closed.items() if now_s >= each.since_s + self.drain_s
+                }
+                calls = self._cut_off({each for each in late if slots.visits[each]})
+                hopeless = []
+                for each in [
+                    each for each in self._closed.values() if not slots.visits[each.number]
+                ]:
+                    hopeless += self._empty(each, each.number in late, now_s)
+                lost = self._forget(hopeless, reason)
+            self._report(calls, hopeless, lost, reason)  # first: a stop ends with the release
+            slots.saves.run_if_threadless()
+            slots.loads.run_if_threadless()
+            with slots.lock:
                 self._release_empty()
             if self.is_busy:
                 threading.Event().wait(LOOK_S)
 
+    # -- closing and opening ------------------------------------------------------------
+
     def _count_due(self, now_s: float) -> int:
-        """Return how many of the open slots have their turn now. It is all if the saves hang."""
-        saves = self._slots.saves
-        if saves.backlog and now_s >= saves.moved_s + SAVE_PATIENCE_S:
+        """Return how many open slots have their turn now. All have, if a stop's saves hang."""
+        backlog = self._slots.saves.backlog
+        if backlog and now_s >= max(self.give_up_s, self._slots.save_began_s + SAVE_PATIENCE_S):
             return len(self._open)
-        room = BACKLOG_MAX - saves.backlog
+        room = float(BACKLOG_MAX - backlog)
         for count, slot in enumerate(self._open):
             if room <= 0:
                 return count
-            room -= len(self._slots.entries.get(slot, ()))
+            for entry in self._slots.entries.get(slot.number, ()):
+                values = entry.values
+                room -= values.save_cost if entry in values.changed else DROP_COST
         return len(self._open)
 
-    def _close(self, count: int) -> None:
-        now_s = monotonic_s()
+    def _close(self, count: int, now_s: float) -> None:
+        fences = self._slots.fences
         for _ in range(count):
             slot = self._open.popleft()
-            self._slots.fences[slot] = 0
-            self._closed[slot] = now_s
-        self._on_closed()
+            slot.fence, slot.since_s = fences[slot.number], now_s
+            fences[slot.number] = 0
+            self._closed[slot.number] = slot
+            self._slots.closed[slot.number] = False
+        if count:
+            self._on_change()
+
+    def _open_again(self, slot: _Slot, now_s: float) -> None:
+        del self._closed[slot.number], self._slots.closed[slot.number]
+        self._slots.fences[slot.number] = slot.fence
+        slot.since_s = now_s
+        self._opened_again.append(slot)
+        self._on_change()
+
+    def _queue_again(self, now_s: float) -> None:
+        """Give the slots that were opened again a further turn, unless their saves still fail."""
+        slots = self._opened_again
+        while slots and now_s >= slots[0].since_s + TICK_S:
+            slot = slots.popleft()
+            slot.since_s = now_s
+            entries = self._slots.entries.get(slot.number, ())
+            waits = now_s < self.give_up_s and any(each.failed_s for each in entries)
+            (slots if waits else self._open).append(slot)
 
     def _release_empty(self) -> None:
         entries, visits = self._slots.entries, self._slots.visits
         if done := [slot for slot in self._closed if not (slot in entries or visits[slot])]:
             for slot in done:
-                del self._closed[slot]
+                del self._closed[slot], self._slots.closed[slot]
+            self.moved_s = monotonic_s()
             self._release(sum(1 << slot for slot in done))
 
-    def _save_idle(self, late: Collection[int], now_s: float) -> list[Entry]:
-        """Begin the saves of the slots without calls; return the values to abandon."""
-        lost = []
-        for slot, closed_s in self._closed.items():
-            for entry in (
-                () if self._slots.visits[slot] else list(self._slots.entries.get(slot, ()))
-            ):
-                if entry.saving:
-                    since_s = entry.save_began_s or self._slots.saves.moved_s
-                    is_stuck = now_s >= since_s + SAVE_PATIENCE_S
-                elif entry.holders or entry.busy:
-                    is_stuck = True
-                else:
-                    is_stuck = entry.failed_s > closed_s
-                    may_try = slot not in late and now_s >= entry.failed_s + SAVE_AGAIN_S
-                    if may_try or not is_stuck:
-                        entry.values.save(entry)
-                if is_stuck and slot in late:
-                    lost.append(entry)
-        return lost
+    # -- emptying -----------------------------------------------------------------------
+
+    def _empty(self, slot: _Slot, is_late: bool, now_s: float) -> list[Entry]:
+        """Let the values of a slot without calls leave; return those that are to be given up."""
+        hopeless, has_failed, takes_long = [], False, False
+        is_final = now_s >= self.give_up_s
+        for entry in list(self._slots.entries.get(slot.number, ())):
+            is_used = bool(entry.holders or entry.busy)
+            if entry not in entry.values.changed and is_used:
+                is_hopeless = is_late
+            elif entry.saving:
+                since_s = entry.save_began_s or max(self._slots.save_began_s, slot.since_s)
+                is_hopeless = is_final and now_s >= since_s + SAVE_PATIENCE_S
+            elif entry.failed_s > slot.since_s:
+                is_hopeless, has_failed = is_final, not is_final
+            else:
+                entry.values.retire(entry)
+                is_over = now_s >= slot.since_s + self.drain_s + _LEAVE_S
+                is_hopeless = is_final and is_over and is_used and not entry.saving
+            takes_long |= entry.saving or (entry in entry.values.changed and self.give_up_s == inf)
+            if is_hopeless:
+                hopeless.append(entry)
+        is_awaited = self._slots.closed[slot.number] and now_s >= slot.since_s + slot.patience_s
+        if has_failed or (is_awaited and takes_long and not hopeless):
+            slot.patience_s *= 1 if has_failed else 2
+            self._open_again(slot, now_s)
+        return hopeless
 
     def _cut_off(self, slots: Collection[int]) -> list[ServerCall]:
         """End the visits of these slots, and return their calls."""
@@ -163,20 +236,25 @@ class Handover:
     def _error(self, kind: type[RpcError], reason: str) -> RpcError:
         return kind(StatusCode.UNAVAILABLE, f"{self._slots.name} has lost the key: {reason}")
 
-    def _forget(self, entries: list[Entry], reason: str) -> None:
-        self._slots.counts[KeyCount.KEYS_ABANDONED] += sum(e.values.has_save for e in entries)
+    def _forget(self, entries: list[Entry], reason: str) -> list[Entry]:
+        """Drop values; return those whose answered changes are lost with them."""
+        lost = [each for each in entries if each.values.has_answered_change(each)]
+        self._slots.counts[KeyCount.KEYS_ABANDONED] += len(lost)
         for entry in entries:
             entry.values.forget(entry, self._error(RpcError, reason))
+        return lost
 
-    def _report(self, calls: list[ServerCall], entries: list[Entry], reason: str) -> None:
+    def _report(
+        self, calls: list[ServerCall], dropped: list[Entry], lost: list[Entry], reason: str
+    ) -> None:
         """End the calls that were cut off, and log what is lost."""
         self._slots.dispose()
         for call in calls:
+            call.end_turn()
             call.owner.finish(call, self._error(Interruption, reason))
-        if calls or entries:
-            keys = ", ".join(f"{each.key!r:.100}" for each in entries[:_KEYS_LOGGED])
-            text = "keys are abandoned without a save service=%s keys=%d calls=%d: %s%s"
+        if calls or dropped:
+            keys = ", ".join(f"{each.key!r:.100}" for each in (lost or dropped)[:_KEYS_LOGGED])
+            text = "keys are abandoned service=%s keys=%d unsaved=%d calls=%d: %s%s"
+            counts = len(dropped), len(lost), len(calls)
             shown = f"; among them: {keys}" if keys else ""
-            loaded = (each for each in entries if each.saving or not each.busy)
-            level = ERROR if any(each.values.has_save for each in loaded) else WARNING
-            log.log(level, text, self._slots.name, len(entries), len(calls), reason, shown)
+            log.log(ERROR if lost else WARNING, text, self._slots.name, *counts, reason, shown)

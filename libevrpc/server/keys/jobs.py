@@ -19,13 +19,9 @@ class Jobs:
     """Runs jobs that never raise, in their order, on up to `threads_max` threads. Thread-safe.
 
     Python's exit would wait for a `ThreadPoolExecutor` with a save that hangs.
-
-    Attributes:
-        moved_s: when a job last began, or found no other one waiting.
     """
 
     def __init__(self, name: str, threads_max: int) -> None:
-        self.moved_s = 0.0
         self._name = name
         self._threads_max = threads_max
         self._changed = threading.Condition(threading.Lock())
@@ -43,8 +39,6 @@ class Jobs:
     def run(self, job: Callable[[], object]) -> None:
         """Run a job soon, never on the calling thread."""
         with self._changed:
-            if not self._jobs:
-                self.moved_s = monotonic_s()
             self._jobs.append(job)
             self._changed.notify()
             if len(self._jobs) <= self._idle or self._threads >= self._threads_max:
@@ -87,6 +81,5 @@ class Jobs:
                     self._threads -= 1
                     return
                 job = self._jobs.popleft()
-                self.moved_s = monotonic_s()
             job()
             del job  # It refers to a value.

@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 from math import inf
+from typing import Any
 
 from libevrpc.call.keys import DeclaredKey
 from libevrpc.clock import monotonic_s
@@ -14,11 +15,11 @@ from libevrpc.registry.targets import parse_targets
 from libevrpc.server.calls.call import running_call
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.keys.gate import end_visit
-from libevrpc.server.keys.handover import LOOK_S
+from libevrpc.server.keys.handover import LOOK_S, SAVE_PATIENCE_S
 from libevrpc.server.keys.monitoring import key_metrics, key_tables
-from libevrpc.server.keys.per_key import PerKey
+from libevrpc.server.keys.per_key import PerKey, states_of
 from libevrpc.server.keys.service import KeyedService, unowned_text
-from libevrpc.server.keys.values import OWN_STATE, KeyCount
+from libevrpc.server.keys.slots import OWN_STATE, KeyCount
 from libevrpc.server.services.methods import MethodEntry
 from libevrpc.server.services.stateful import mark_stateful
 from libevrpc.server.waiting import InterruptibleEvent
@@ -33,12 +34,21 @@ less. After that it saves all the same, since it is still their owner."""
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Served:
-    """A service with what its start needs; `has_state` if its object shows a `PerKey`."""
+    """A service with what its start needs."""
 
     service: KeyedService
     entries: list[MethodEntry]
-    has_state: bool
+    target: object
     is_removed: bool = False
+
+    @property
+    def states(self) -> list[PerKey[Any, Any]]:
+        """See `states_of`. A start hook may add one."""
+        return states_of(self.target, self.service.name, self.service.slots.spill)
+
+    @property
+    def stored(self) -> list[PerKey[Any, Any]]:
+        return [each for each in self.states if each._name_ is not None]
 
 
 class Keys:
@@ -102,14 +112,11 @@ class Keys:
         self._forget_removed(name)
         if len(self._served) >= SERVICES_MAX:
             raise UsageError(f"{name}: a server has at most {SERVICES_MAX} services with a key")
-        states = [each for each in getattr(target, "__dict__", {}).values() if type(each) is PerKey]
         _check_features(key, entries)
-        if states and not key.spill:
+        if states_of(target, name, key.spill) and not key.spill:
             mark_stateful(key, entries)
-        for state in states:
-            state._check_spill_(name, key.spill)
         service = KeyedService(name, key, self._settings, self._policy, self._wait_for)
-        served = _Served(service, entries, bool(states))
+        served = _Served(service, entries, target)
         if self._address is not None:
             self._check(served)
             self._start(served, self._address)
@@ -139,8 +146,13 @@ class Keys:
         settings, name = self._settings, served.service.name
         if served.service.slots.spill or served.is_removed:
             return
+        if served.stored and not settings.database:
+            text = f"{name} has stored values, so its server needs the setting database"
+            raise ConfigError(
+                f"{text}: name an SQLite file, or a URL such as postgresql://host/shop"
+            )
         if reason := self._why_unowned():
-            if served.has_state:
+            if served.states:
                 raise ConfigError(f"{unowned_text(name, reason)}, or declare spill=True")
         elif settings.registry and tls_mode(settings) != "off" and not settings.tls_cert_file:
             text = f"the servers of {name} forward calls to each other, and an ssl_context cannot"
@@ -160,14 +172,27 @@ class Keys:
         """Begin to serve; `address` is the registered one, and empty without a registry."""
         self.check()  # A parent process may not know the services of its children.
         self._address = address
-        for served in self._served.values():
-            if not served.is_removed:
-                self._start(served, address)
+        try:
+            for served in self._served.values():
+                if not served.is_removed:
+                    self._start(served, address)
+        except BaseException:
+            self._address = None
+            for service in self._services():
+                if service.slots.store is not None:
+                    service.slots.store.close()
+            raise
 
     def _start(self, served: _Served, address: str) -> None:
         service = served.service
-        if served.has_state and not service.slots.spill:
-            service.slots.state_id = OWN_STATE
+        slots = service.slots
+        if stored := served.stored:
+            from libevrpc.server.keys.store import Store
+
+            with self._settings.located("database"):
+                slots.store = Store(slots, self._settings.database, stored)
+        elif served.states and not slots.spill:
+            slots.state_id = OWN_STATE
         if (reason := self._why_unowned()) or service.slots.spill:
             service.start_unowned(reason)
         elif not address:
@@ -189,7 +214,7 @@ class Keys:
 
     def hand_over(self, drain_s: float, hurry: InterruptibleEvent) -> None:
         """Give up the slots that centers have assigned. The server no longer wants them."""
-        self._note_stop()
+        self._note_stop(drain_s)
         self._hand_over(self.owners(), drain_s, hurry, self._policy.stop_notice.set)
 
     def refuse_waiting(self) -> None:
@@ -200,15 +225,17 @@ class Keys:
     def close(self, drain_s: float, hurry: InterruptibleEvent) -> None:
         """Save the remaining values after the last call, and end all threads."""
         services = self._services()
-        before = self._note_stop()
+        before = self._note_stop(drain_s)
         self._hand_over(services, drain_s, hurry)
         for service in services:
             service.close()
         self.lost = self._count_abandoned() - before
         self._served = {}
 
-    def _note_stop(self) -> int:
-        """Return how many values were abandoned before the stop began."""
+    def _note_stop(self, drain_s: float) -> int:
+        """Limit the hand-overs; return how many values were abandoned before the stop began."""
+        for service in self._services():
+            service.handover.give_up_s = monotonic_s() + drain_s
         if self._abandoned_before_stop is None:
             self._abandoned_before_stop = self._count_abandoned()
         return self._abandoned_before_stop
@@ -228,6 +255,7 @@ class Keys:
         for service in services:
             service.handover.drain_s = drain_s
             if own_call is not None and own_call.visit and own_call.visit[0] is service.slots:
+                own_call.end_turn()
                 with service.slots.lock:
                     end_visit(own_call)
         until_s = began_s + min(drain_s, LEADER_S)
@@ -235,7 +263,14 @@ class Keys:
         once_moved()
         for service in services:
             service.quit()
-        _wait_while(lambda: any(each.handover.is_busy for each in services), inf, hurry)
+        _wait_while(lambda: any(map(_is_worth_waiting_for, services)), inf, hurry)
+
+
+def _is_worth_waiting_for(service: KeyedService) -> bool:
+    """Return whether a hand-over will end. That of a removed service may try its saves for ever."""
+    handover = service.handover
+    is_stuck = monotonic_s() >= handover.moved_s + handover.drain_s + SAVE_PATIENCE_S
+    return handover.is_busy and (handover.give_up_s < inf or not is_stuck)
 
 
 def _wait_while(condition: Callable[[], bool], until_s: float, hurry: InterruptibleEvent) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from libevrpc.observe.metrics import Metric
 from libevrpc.protocols.http.report import Table
 from libevrpc.server.keys.service import KeyedService
-from libevrpc.server.keys.values import KeyCount
+from libevrpc.server.keys.slots import KeyCount
 
 HOT_KEYS_MAX, KEY_CHARS_MAX = 10, 200
 """The page shows so many keys of each service, and so much of each key."""

@@ -1,21 +1,23 @@
-"""`PerKey`: the state that a service keeps in memory for each of its keys."""
+"""`PerKey`: the state that a service keeps for each of its keys."""
 
-import contextlib
-import threading
-from collections.abc import Awaitable, Callable, Iterator
-from threading import get_ident
+import inspect
+from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Any, overload
 
-from libevrpc.call.scope import current_scope
 from libevrpc.encoding.hints import signature_of
-from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.errors import UsageError
 from libevrpc.native import accelerated
-from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.keys.values import UNOWNED, Entry, Slots, Values
+from libevrpc.server.keys.holds import CommittedHold, Hold, StoredHold
+from libevrpc.server.keys.own_values import OwnValues
+from libevrpc.server.keys.slots import Slots
+from libevrpc.server.keys.values import SIZE_MAX, Values
 
-_OUTSIDE = (
-    "hold() works only within a call, in the thread or task of its handler; in a test, call the"
-    " service through libevrpc.testing.serve"
+_NAME_BYTES_MAX = 255
+_SAY_WHEN = (
+    "a PerKey with a save needs save_within_s: 0 saves before each reply, a number of seconds"
+    " limits what a crash loses, and math.inf saves only when a key moves, is evicted, or the"
+    " server stops. PerKey.stored needs neither a load nor a save"
 )
 
 
@@ -23,18 +25,29 @@ class PerKey[Key, Value]:
     """Keeps a value for each key of a service, at the one server that owns the key.
 
     Make it in the constructor of a service that declares its key, and use `hold` in the handlers.
-    `load` and `save` may be plain or async, and run outside of any call. See docs/howto/keys.md.
+    `PerKey.stored` keeps the values in a database. This constructor is for any other values, such
+    as loaded models. `load` and `save` may be plain or async, and run outside of any call. See
+    docs/howto/keys.md.
 
     Args:
         load: takes a key and its fence, and returns the value. It runs once, however many calls
             wait. If it raises an exception, those calls fail with it, and the next one loads again.
-        save: takes a key and its value, when the key moves, is evicted, or the server stops. If it
-            raises an exception, the value is kept, and saved again later.
-        size_max: how many values are kept. The least recently held ones are evicted.
+        save: takes a key and its value.
+        save_within_s: when `save` runs. 0: after an exclusive hold, and before its call's reply.
+            A number of seconds: at most so long after an exclusive hold. `math.inf`: once for each
+            load, when the key moves or is evicted, or the server stops.
+        size_max: how many values are kept; the least recently held ones are evicted. It is 10,000
+            by default, but without a `save` further keys are then refused instead.
 
     Raises:
         UsageError: an argument is invalid.
     """
+
+    __slots__ = ("__dict__", "__weakref__", "_hold_")  # C reads only slots
+
+    _hold_: type[Hold[Value]]
+    _name_: str | None = None  # that of stored values
+    _service = ""
 
     @overload
     def __init__(
@@ -42,7 +55,8 @@ class PerKey[Key, Value]:
         load: Callable[[Key, int], Awaitable[Value]],
         save: Callable[[Key, Value], object] | None = None,
         *,
-        size_max: int = 10_000,
+        save_within_s: float | None = None,
+        size_max: int | None = None,
     ) -> None: ...
     @overload
     def __init__(
@@ -50,17 +64,69 @@ class PerKey[Key, Value]:
         load: Callable[[Key, int], Value],
         save: Callable[[Key, Value], object] | None = None,
         *,
-        size_max: int = 10_000,
+        save_within_s: float | None = None,
+        size_max: int | None = None,
     ) -> None: ...
-    def __init__(self, load: Any, save: Any = None, *, size_max: Any = 10_000) -> None:
+    def __init__(
+        self, load: Any, save: Any = None, *, save_within_s: Any = None, size_max: Any = None
+    ) -> None:
         if not all(callable(e) and _takes_two(e) for e in (load, load if save is None else save)):
             raise UsageError("PerKey takes the functions load(key, fence) and save(key, value)")
-        if type(size_max) is not int or size_max < 1:
-            raise UsageError(f"size_max = {size_max!r}: must be a whole number from 1")
-        self._load = load
-        self._save = save
-        self._size_max = size_max
-        self._service = ""
+        if (save is None) != (save_within_s is None):
+            raise UsageError("save_within_s needs a save" if save is None else _SAY_WHEN)
+        within_s = inf if save is None else save_within_s
+        _check_limits(within_s, SIZE_MAX if size_max is None else size_max)
+        if save is not None:
+            size_max = size_max or SIZE_MAX
+        self._hold_ = Hold if within_s else CommittedHold
+        self._is_saved = save is not None
+        self._new_values: Callable[[Slots], Values]
+        self._new_values = lambda slots: OwnValues(slots, load, save, size_max, within_s)
+
+    @staticmethod
+    def stored[Stored](
+        kind: type[Stored],
+        *,
+        name: str = "",
+        upgrade: Callable[[Any], Any] | None = None,
+        save_within_s: float = 0,
+        size_max: int = SIZE_MAX,
+    ) -> PerKey[Any, Stored]:
+        """Return a `PerKey` whose values are kept in the server's `database`, as JSON.
+
+        A hold is all or nothing, and a call is answered once what it has changed or seen is
+        committed. Make it an attribute of the service's object.
+
+        Args:
+            kind: the class of the values, such as a dataclass. A new key starts as `kind()`.
+            name: tells its rows from those of the service's other stored values, if it has any.
+            upgrade: takes the parsed JSON of each row that is loaded, and returns it in the form
+                of today's `kind`.
+            save_within_s: above 0, calls are answered at once, and a crash may lose the changes of
+                so many seconds.
+            size_max: how many values are kept in memory.
+
+        Raises:
+            UsageError: an argument is invalid, or values of `kind` cannot be stored.
+        """
+        from libevrpc.server.keys.stored import StoredValues  # loads the typed values
+        from libevrpc.server.keys.stored_type import StoredType
+
+        _check_limits(save_within_s, size_max)
+        if type(name) is not str or not name.isprintable() or len(name.encode()) > _NAME_BYTES_MAX:
+            raise UsageError(f"name = {name!r:.100}: write a short text, such as 'carts'")
+        stored_type = StoredType(kind, upgrade)
+
+        def new_values(slots: Slots) -> Values:
+            if slots.store is None or made not in slots.store.declared:
+                text = f"{slots.name} needs its PerKey.stored when the server starts"
+                raise UsageError(f"{text}: make it an attribute of the service's own object")
+            return StoredValues(slots, stored_type, name, size_max, save_within_s)
+
+        made: PerKey[Any, Stored] = PerKey.__new__(PerKey)
+        made._hold_, made._name_, made._is_saved = StoredHold, name, True
+        made._new_values = new_values
+        return made
 
     @accelerated
     def hold(self, key: Key, *, shared: bool = False) -> Hold[Value]:
@@ -70,23 +136,25 @@ class PerKey[Key, Value]:
 
         Args:
             key: the key of the call that the handler serves.
-            shared: whether other calls that pass True may hold the value at the same time.
+            shared: whether other calls that pass True may hold the value at the same time. Such a
+                hold is for reading.
 
         Raises:
             UsageError: on entering, if the caller is no such handler, the key is not its call's, or
-                that call holds it already.
-            RpcError: on entering, if the call has ended, or this server cannot own keys.
+                that call holds it already. On leaving, if a shared hold has changed a stored value.
+            RpcError: on entering, if the call has ended, this server cannot own keys, or the
+                database fails. On leaving, if a stored value has become too large.
         """
-        hold: Hold[Value] = Hold()
+        hold = self._hold_()
         hold.per_key = self
         hold.key = key
         hold.shared = shared
         return hold
 
     def _check_spill_(self, service: str, spill: bool) -> None:
-        if spill and self._save is not None:
+        if spill and self._is_saved:
             text = f"{service} may spill, so several servers can have one key"
-            raise UsageError(f"{text}: its PerKey cannot have a save")
+            raise UsageError(f"{text}: its PerKey cannot have a save, or be stored")
 
     def _values_in_(self, slots: Slots) -> Values:
         """Make the values of a server at their first use. Under its lock."""
@@ -97,138 +165,37 @@ class PerKey[Key, Value]:
                 f"{self._service} and {slots.name} have different owners for one key: give each"
                 " service its own PerKey"
             )
-        slots.values[self] = Values(slots, self._load, self._save, self._size_max)
-        return slots.values[self]
+        slots.values[self] = values = self._new_values(slots)
+        return values
 
 
-class Hold[Value]:
-    """One use of a value by one call. It is a `Holder` of `values.py`."""
+def states_of(target: object, service: str, spill: bool) -> list[PerKey[Any, Any]]:
+    """Return the `PerKey`s among the attributes of a service's object. No property is evaluated.
 
-    __slots__ = (
-        "_error",
-        "_wake",
-        "call",
-        "entry",
-        "fence",
-        "key",
-        "per_key",
-        "shared",
-        "slots",
+    Raises:
+        UsageError: they do not suit the service, or two would share their rows.
+    """
+    members = (
+        getattr(target, name, None) if inspect.ismemberdescriptor(member) else member
+        for name, member in inspect.getmembers_static(target)
     )
-
-    per_key: PerKey[Any, Value]
-    key: Any
-    shared: bool
-    fence: int
-    entry: Entry
-    _wake: Callable[[], object]
-
-    @accelerated
-    def __enter__(self) -> Value:
-        entry = self._take_if_free(True)
-        if entry is None:
-            woken = threading.Event()
-            with self._waiting(woken.set):
-                woken.wait()
-            entry = self.entry
-        return entry.value  # type: ignore[no-any-return]
-
-    async def __aenter__(self) -> Value:
-        entry = self._take_if_free(False)
-        if entry is None:
-            from libevrpc.net.asyncio_bridge import Waiter  # loads asyncio
-
-            waiter = Waiter()
-            with self._waiting(waiter.wake):
-                await waiter
-            entry = self.entry
-        return entry.value  # type: ignore[no-any-return]
-
-    @accelerated
-    def __exit__(self, kind: object, error: object, trace: object) -> None:
-        entry = self.entry
-        values = entry.values
-        with self.slots.lock:
-            entry.holders.pop(self.call, None)
-            if entry.waiters:
-                entry.waiters.pop(self.call, None)
-                values.admit(entry)
-            if len(values.by_key) > values.kept_max:
-                values.evict()
-                self.slots.dispose()
-
-    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        self.__exit__(kind, error, trace)
-
-    def wake(self, error: BaseException | None) -> None:
-        """See `Holder`."""
-        self._error = error
-        self._wake()
-
-    def _take_if_free(self, blocks: bool) -> Entry | None:
-        """Check the call, and hold the value if it is in memory and nobody has it."""
-        scope = current_scope()
-        if scope is None or (call := scope.call) is None:
-            raise UsageError(_OUTSIDE)
-        if (visit := call.visit) is None:
-            raise _error_without_visit(call)
-        slots, key, _, _ = visit
-        if key != self.key:
-            raise UsageError(f"hold({self.key!r:.100}): the key of this call is {key!r:.100}")
-        if blocks and call.entry.is_async and call.thread == get_ident():
-            raise UsageError("`with hold()` would block the asyncio loop: write `async with`")
-        self.call = call
-        self.slots = slots
-        with slots.lock:
-            values = slots.values.get(self.per_key) or self.per_key._values_in_(slots)
-            entry: Entry | None = values.by_key.get(key)
-            if entry is None or entry.holders or entry.busy or call.visit is None:
-                return None
-            entry.holders[call] = self
-            values.by_key.move_to_end(key)
-        self.entry = entry
-        return entry
-
-    @contextlib.contextmanager
-    def _waiting(self, wake: Callable[[], object]) -> Iterator[None]:
-        """Queue for the value while the block waits for `wake`; then hold it, or raise."""
-        call: ServerCall = self.call
-        slots = self.slots
-        self._wake = wake
-        self._error = None
-        with slots.lock:
-            if call.visit is None:
-                raise _error_without_visit(call)
-            _, key, slot, self.fence = call.visit
-            if self.fence == UNOWNED and not slots.spill:
-                raise RpcError(StatusCode.FAILED_PRECONDITION, slots.why_unowned)
-            values = slots.values[self.per_key]
-            known = values.by_key.get(key)
-            if known is not None and (call in known.holders or call in known.waiters):
-                raise UsageError("this call holds its key already, and would wait for itself")
-            self.entry = values.enqueue(key, slot, call, self)
-        call.scope.on_cancel(self.wake, sends=False)
-        try:
-            yield
-            if self._error is not None:
-                raise self._error.with_traceback(self.entry.trace)
-        except BaseException:
-            self.__exit__(None, None, None)
-            raise
-        finally:
-            call.scope.forget(self.wake)
-            self._error = None  # Its traceback refers to this object.
+    states = list(dict.fromkeys(each for each in members if type(each) is PerKey))
+    for each in states:
+        each._check_spill_(service, spill)
+    names = [each._name_ for each in states if each._name_ is not None]
+    if len(set(names)) < len(names):
+        text = f"{service} has several stored values for each key, which would share their rows"
+        raise UsageError(
+            f"{text}: name the further ones, as in PerKey.stored(Wishes, name='wishes')"
+        )
+    return states
 
 
-def _error_without_visit(call: ServerCall) -> Exception:
-    if call.entry.gate is None:
-        text = f"{call.entry.service} declares no key, so it cannot use hold()"
-        return UsageError(f'{text}: name a parameter, as in @libevrpc.service(key="user")')
-    if call.cancelled:
-        return call.cancel_error()
-    if call.returned_s or call.replied_early:
-        return UsageError(_OUTSIDE)
-    return RpcError(StatusCode.UNAVAILABLE, f"{call.entry.service} has lost the key")  # just now
+def _check_limits(within_s: Any, size_max: Any) -> None:
+    if type(within_s) not in (int, float) or not within_s >= 0:
+        raise UsageError(f"save_within_s = {within_s!r}: must be 0, some seconds, or math.inf")
+    if type(size_max) is not int or size_max < 1:
+        raise UsageError(f"size_max = {size_max!r}: must be a whole number from 1")
 
 
 def _takes_two(function: Any) -> bool:

@@ -17,7 +17,7 @@ from libevrpc.server.keys.detours import Detours
 from libevrpc.server.keys.forwarding import Forwarder
 from libevrpc.server.keys.gate import Gate
 from libevrpc.server.keys.handover import Handover
-from libevrpc.server.keys.values import UNOWNED, KeyCount, Slots
+from libevrpc.server.keys.slots import UNOWNED, KeyCount, Slots
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class KeyedService:
             slots,
             settings.drain_s,
             lambda: policy.own_calls.unfinished(),
-            self.gate.empty_closed_lines,
+            self._on_slots_changed,
             self._release,
         )
         self._settings = settings
@@ -139,6 +139,10 @@ class KeyedService:
         if report is not None:
             report()
         self.handover.go_on()
+
+    def _on_slots_changed(self) -> None:
+        self.gate.empty_closed_lines()
+        self.detours.look_again()
 
     def _release(self, slots: int) -> None:
         if self.owner is not None:

@@ -1,129 +1,40 @@
-"""The values that one service keeps by key: their holders, loads, saves and evictions."""
+"""`Values`: the values of one `PerKey` in memory. It decides when each is held, loaded and saved.
 
-import inspect
-from collections import Counter, OrderedDict
-from collections.abc import Awaitable, Callable
-from contextvars import Context
+A subclass does the loads and saves: own_values.py by the program's functions, and stored.py in a
+database. It reports their outcomes to `end_load` and `end_save`.
+"""
+
+from collections import OrderedDict
 from dataclasses import dataclass
-from enum import Enum
-from functools import partial
 from itertools import islice
+from math import inf
 from types import TracebackType
 from typing import Any, Protocol
 
-from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode
-from libevrpc.native import Lock
-from libevrpc.observe.failures import get_logger, log_failure
-from libevrpc.observe.throttle import Throttle
-from libevrpc.server.keys.jobs import Jobs
+from libevrpc.server.calls.commits import Commit, Failure
+from libevrpc.server.keys.slots import SAVES_MAX, KeyCount, Slots
 
-log = get_logger(__name__)
+SIZE_MAX = 10_000
+"""How many values are kept if the program has not said so."""
 
-UNOWNED = -1
-"""In place of a fence: calls run here, but no rule makes this server the only one for the key."""
+_MARGIN_SHARE = 10
+"""Loads go on while fewer values than this part of `size_max` are beyond it, or none is."""
 
-OWN_STATE = "own"
-"""See `Slots.state_id`."""
+_TICKS_MIN, _TICK_S_MIN = 4, 0.001
+"""`Values.look` is called at least so often within `save_within_s`, but at most every 1 ms."""
 
-SAVE_AGAIN_S = 0.5
-"""The pause after a failed save."""
+DROP_COST = 1 / 64
+"""The work to drop a value or to commit it with others, as a part of one run of a `save`."""
 
-EXCESS_MIN = 1024
-"""Values that are held or being saved may exceed `size_max` by itself, and at least by this."""
-
-LOADS_MAX, SAVES_MAX = 128, 16
-"""Most loads and saves of a service at once. A call waits for each load, whereas a hand-over has
-thousands of saves, which must not take all connections of a database."""
-
-
-class KeyCount(Enum):
-    """What a service counts, as the name and description of its metric."""
-
-    KEY_LOADS = "server_key_loads_total", "Runs of load"
-    KEY_SAVES = "server_key_saves_total", "Runs of save that succeeded"
-    KEY_FAILED_SAVES = "server_key_failed_saves_total", "Runs of save that raised an exception"
-    KEYS_ABANDONED = "server_keys_abandoned_total", "Values dropped without their save"
-    CALLS_FORWARDED = "server_calls_forwarded_total", "Calls passed to the owner of their key"
-
-
-class Slots:
-    """What the calls and the hand-over of one service share. `lock` guards all of it.
-
-    Args:
-        name: of the service.
-        spill: as declared.
-        context: the context variables at the server's start.
-        wait_for: returns the result of an awaitable, which it runs on the server's asyncio loop.
-
-    Attributes:
-        fences: by slot; 0 unless calls for the slot may start.
-        visits: by slot, how many calls have started and are not done.
-        entries: by slot, those of all `values`.
-        values: by the `PerKey` that declares them.
-        discarded: values whose last reference is dropped without the lock, since a destructor is
-            code of the program, and may be slow.
-        why_unowned: why the fences are `UNOWNED`, if the service may not spill.
-        state_id: where its values are kept: the id of a database, `OWN_STATE` for any other
-            `PerKey`, and empty if it shows none or may spill. It is set before the start.
-        fence_min: the lowest fence that its database accepts at the start.
-        may_save: returns False while a pause may have got this server removed.
-        counts: of each `KeyCount`, since the start.
-    """
-
-    __slots__ = ("__dict__", "fences", "lock", "values", "visits")  # C reads only slots
-
-    def __init__(
-        self,
-        name: str,
-        spill: bool,
-        context: Context,
-        wait_for: Callable[[Awaitable[object]], object],
-    ) -> None:
-        self.name = name
-        self.spill = spill
-        self.lock = Lock()
-        self.fences = [0] * KEY_SLOTS
-        self.visits = [0] * KEY_SLOTS
-        self.entries: dict[int, dict[Entry, None]] = {}
-        self.values: dict[object, Values] = {}
-        self.discarded: list[object] = []
-        self.why_unowned = ""
-        self.state_id = ""
-        self.fence_min = 1
-        self.may_save: Callable[[], bool] = lambda: True
-        self.counts = Counter[KeyCount]()
-        self.loads = Jobs("libevrpc-load", LOADS_MAX)
-        self.saves = Jobs("libevrpc-save", SAVES_MAX)
-        self._context = context
-        self._wait_for = wait_for
-
-    def run(self, function: Callable[..., Any], *arguments: object) -> Any:
-        """Call a plain or async function of the program, outside of any call. Not under `lock`."""
-
-        def run() -> Any:
-            result = function(*arguments)
-            return self._wait_for(result) if inspect.isawaitable(result) else result
-
-        return self._context.copy().run(run)
-
-    def dispose(self) -> None:
-        """Let a thread of the saves drop the `discarded` values."""
-        if self.discarded:
-            self.saves.run(self.discarded.clear)
-
-    def close(self) -> None:
-        """End the threads. Not under `lock`."""
-        self.loads.close()
-        self.saves.close()
+DROPPED: Failure = StatusCode.UNAVAILABLE, "a change that the call has made or seen is not stored"
 
 
 class Holder(Protocol):
-    """A call's wish to hold a value; see `Hold`."""
+    """A wish to hold a value: that of a call (see `Hold`), or of a save."""
 
     shared: bool
-    fence: int
 
     def wake(self, error: BaseException | None) -> None:
         """End its wait: it has become a holder, or fails with `error`."""
@@ -135,10 +46,14 @@ class Entry:
 
     Attributes:
         holders, waiters: by their calls, the oldest first.
-        busy: it is being loaded or saved. Nobody holds it then, and calls wait.
-        saving: it is `busy` for a save.
-        save_began_s: when that save has left its queue; 0: not yet.
+        busy: it waits for its load, and so do its calls.
+        loads: how often it was `reset`. What a holder has seen before that is void.
+        saving: its save is running, or waits for that.
+        leaving: it is forgotten after that save.
+        save_began_s: when that save has begun; 0: not yet.
         failed_s: when its last save has failed; 0: it has not.
+        commit: what a call that sees the value now has to wait for, if anything.
+        data, stored: of a stored value: its newest JSON, and that of its row.
         is_kept: False once it is forgotten. A load or save that still runs then has no effect.
         trace: that of the error with which it was forgotten. Each `raise` would lengthen it.
     """
@@ -146,13 +61,19 @@ class Entry:
     values: Values
     key: Any
     slot: int
+    fence: int
     holders: dict[object, Holder]
     waiters: OrderedDict[object, Holder]
     value: Any = None
-    busy: bool = False
+    busy: bool = True
+    loads: int = 0
     saving: bool = False
+    leaving: bool = False
     save_began_s: float = 0.0
     failed_s: float = 0.0
+    commit: Commit | None = None
+    data: bytes | None = None
+    stored: bytes | None = None
     is_kept: bool = True
     trace: TracebackType | None = None
 
@@ -160,47 +81,75 @@ class Entry:
 class Values:
     """The entries of one `PerKey` in one server. All methods: under `Slots.lock`.
 
+    Args:
+        size_max: None: no value is evicted, and keys beyond `SIZE_MAX` are refused.
+
     Attributes:
         by_key: the least recently held one first.
         kept_max: beyond this length of `by_key`, there is something to evict.
+        within_s: the argument `save_within_s`.
+        changed: the entries that need a save before they are forgotten.
+        name: of stored values, among those of their service; None for any others.
+        save_cost: see `DROP_COST`.
     """
 
-    __slots__ = ("__dict__", "by_key", "kept_max")  # C reads only slots
+    __slots__ = ("__dict__", "by_key")  # C reads only slots
+    name: str | None = None
+    save_cost = 1.0
 
-    def __init__(
-        self,
-        slots: Slots,
-        load: Callable[[Any, int], Any],
-        save: Callable[[Any, Any], Any] | None,
-        size_max: int,
-    ) -> None:
+    def __init__(self, slots: Slots, size_max: int | None, within_s: float) -> None:
         self.by_key: OrderedDict[Any, Entry] = OrderedDict()
-        self.kept_max = size_max  # grows by one for each save that has not ended
-        self.has_save = save is not None
-        self._slots = slots
-        self._load = load
-        self._save = save
-        self._entries_max = size_max + max(size_max, EXCESS_MIN)
-        self._failed_s = -SAVE_AGAIN_S
-        self._failures = Throttle()
+        self.kept_max = size_max or SIZE_MAX  # grows by one for each entry that is leaving
+        self.within_s = within_s
+        self.tracks_changes = within_s < inf
+        self.changed: dict[Entry, None] = {}
+        self.slots = slots
+        self._evicts = size_max is not None
+        self._loaded_max = self.kept_max + max(1, self.kept_max // _MARGIN_SHARE)
+        self._without_room: OrderedDict[Entry, None] = OrderedDict()
+        self._failed: OrderedDict[Entry, None] = OrderedDict()
+        self._new_failures = 0  # since the last save that has succeeded
+        if within_s:
+            slots.tick_s = min(slots.tick_s, max(within_s / _TICKS_MIN, _TICK_S_MIN))
+        # A look may come one tick late, and leaves a further one for the saves.
+        self._period_s = within_s - 2 * slots.tick_s
+        self._due_s = monotonic_s() + self._period_s
 
-    def enqueue(self, key: Any, slot: int, call: object, holder: Holder) -> Entry:
+    # -- for the subclass ---------------------------------------------------------------
+
+    def begin_load(self, entry: Entry) -> None:
+        """Have a value loaded."""
+        raise NotImplementedError
+
+    def begin_save(self, entry: Entry) -> bool:
+        """Have a value saved; return False if that cannot be done while it is held."""
+        raise NotImplementedError
+
+    def save_changed(self) -> None:
+        """Begin the saves that `save_within_s` calls for."""
+        for entry in self.changed:
+            if entry not in self._failed:
+                self.save(entry)
+
+    # -- holding ------------------------------------------------------------------------
+
+    def enqueue(self, key: Any, slot: int, fence: int, call: object, holder: Holder) -> Entry:
         """Let a call wait for a value, which is loaded if necessary. It may be woken at once.
 
         Raises:
-            RpcError: too many values are held, or wait for their save.
+            RpcError: the key is new, and no value may be evicted for it.
         """
         entry = self.by_key.get(key)
         if entry is None:
-            if len(self.by_key) >= self._entries_max:
-                self.evict()  # The saves may work again, and no holder is left to begin them.
-            if len(self.by_key) >= self._entries_max:
-                text = f"{self._slots.name} has {len(self.by_key)} keys in memory, and cannot evict"
-                raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"{text} them as fast as others come")
-            entry = self.by_key[key] = Entry(self, key, slot, {}, OrderedDict(), busy=True)
-            self._slots.entries.setdefault(slot, {})[entry] = None
+            if not self._evicts and len(self.by_key) >= SIZE_MAX:
+                text = f"{self.slots.name} has {SIZE_MAX} keys, and would lose one for a further"
+                advice = "use PerKey.stored, or give size_max if values may be dropped"
+                raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"{text} key: {advice}")
+            entry = self.by_key[key] = Entry(self, key, slot, fence, {}, OrderedDict())
+            self.slots.entries.setdefault(slot, {})[entry] = None
+            self._without_room[entry] = None
             self.evict()
-            self._slots.loads.run(partial(self._run_load, entry, holder.fence))
+            self._use_room()
         entry.waiters[call] = holder
         self.admit(entry)
         return entry
@@ -215,93 +164,161 @@ class Values:
             self.by_key.move_to_end(entry.key)
             waiter.wake(None)
 
-    def evict(self) -> None:
-        """Save the least recently held values beyond `size_max`, unless a save has just failed."""
-        excess = len(self.by_key) - self.kept_max
-        if excess > 0 and monotonic_s() >= self._failed_s + SAVE_AGAIN_S:
-            free = (each for each in self.by_key.values() if not (each.holders or each.busy))
-            for entry in list(islice(free, excess)):
-                self.save(entry)
+    def leave(self, entry: Entry, call: object) -> None:
+        """End a call's hold of a value, or its wait for that."""
+        entry.holders.pop(call, None)
+        if entry.waiters:
+            entry.waiters.pop(call, None)
+            self.admit(entry)
+            if entry in self._without_room and not entry.waiters:
+                self.forget(entry, None)
+        if len(self.by_key) > self.kept_max:
+            self.evict()
+            self.slots.dispose()
 
-    def save(self, entry: Entry) -> None:
-        """Save a value that nobody holds, and forget it if that succeeds."""
-        if self._save is None:
+    # -- loading and evicting -----------------------------------------------------------
+
+    def _use_room(self) -> None:
+        while self._without_room and len(self.by_key) - len(self._without_room) < self._loaded_max:
+            self.begin_load(self._without_room.popitem(last=False)[0])
+
+    def end_load(self, entry: Entry, value: object, error: BaseException | None) -> None:
+        """Give a value to its calls, or fail them."""
+        self.slots.counts[KeyCount.KEY_LOADS] += 1
+        if entry.is_kept and error is not None:
+            self.forget(entry, error)
+        elif entry.is_kept:
+            if entry.value is not None:  # It was held when it was reset.
+                self.slots.discarded.append(entry.value)
+            entry.value = value
+            entry.busy = False
+            self.admit(entry)
+            self.evict()
+
+    def evict(self, despite_failures: bool = False) -> None:
+        """Let the least recently held values beyond `size_max` leave, unless all saves fail."""
+        excess = len(self.by_key) - self.kept_max
+        if excess > 0 and (despite_failures or self._new_failures < SAVES_MAX):
+            free = (
+                each
+                for each in self.by_key.values()
+                if not (each.holders or each.waiters or each.busy or each.leaving or each.failed_s)
+            )
+            for entry in list(islice(free, excess)):
+                self.retire(entry)
+
+    def retire(self, entry: Entry) -> None:
+        """Forget a value; if it is changed, then after its save."""
+        if entry not in self.changed:
             self.forget(entry, None)
             return
-        entry.busy = entry.saving = True
-        entry.save_began_s = 0.0
-        self.kept_max += 1
-        self.by_key.move_to_end(entry.key)  # so that `evict` need not skip it
-        self._slots.saves.run(partial(self._run_save, entry, self._save))
+        self.save(entry)
+        if entry.saving and not entry.leaving:
+            entry.leaving = True
+            self.kept_max += 1
+            self.by_key.move_to_end(entry.key)  # so that `evict` need not skip it
+
+    def reset(self, entry: Entry, failure: Failure = DROPPED) -> None:
+        """Give up a value and its `commit`. It is loaded again if calls wait for it."""
+        self._give_up(entry, failure)
+        if not entry.waiters:
+            self.forget(entry, None)
+        elif not entry.busy:
+            entry.busy = True
+            self.begin_load(entry)
 
     def forget(self, entry: Entry, error: BaseException | None) -> None:
         """Drop a value without saving it; its waiters fail with `error`."""
+        self._give_up(entry, DROPPED)
         entry.is_kept = False
         entry.trace = None if error is None else error.__traceback__
-        if not (entry.holders or entry.saving):
-            self._discard(entry)
-        self.kept_max -= entry.saving
         del self.by_key[entry.key]
-        of_slot = self._slots.entries[entry.slot]
+        of_slot = self.slots.entries[entry.slot]
         del of_slot[entry]
         if not of_slot:
-            del self._slots.entries[entry.slot]
+            del self.slots.entries[entry.slot]
         while entry.waiters:
-            _, waiter = entry.waiters.popitem(last=False)
-            waiter.wake(error)
+            entry.waiters.popitem(last=False)[1].wake(error)
+        if self._without_room:
+            self._without_room.pop(entry, None)
+            self._use_room()
 
-    def _discard(self, entry: Entry) -> None:
-        self._slots.discarded.append(entry.value)
-        entry.value = None
+    def _give_up(self, entry: Entry, failure: Failure) -> None:
+        entry.loads += 1
+        if entry.commit is not None:
+            entry.commit.end(failure)
+            entry.commit = None
+        if entry in self.changed:
+            del self.changed[entry]
+            self._failed.pop(entry, None)
+            entry.failed_s = 0.0
+            self.stop_saving(entry)
+        if not entry.holders and entry.value is not None:
+            self.slots.discarded.append(entry.value)
+            entry.value = None
 
-    # -- jobs: not under the lock -------------------------------------------------------
+    # -- saving -------------------------------------------------------------------------
 
-    def _run_load(self, entry: Entry, fence: int) -> None:
-        value, error = None, None
-        self._slots.discarded.clear()  # first, since the values may be large
-        runs = entry.is_kept
-        try:
-            if runs:
-                value = self._slots.run(self._load, entry.key, max(fence, 0))
-        except BaseException as exc:  # noqa: BLE001 - it is raised in the calls that wait
-            error = exc
-        with self._slots.lock:
-            self._slots.counts[KeyCount.KEY_LOADS] += runs
-            if entry.is_kept and error is not None:
-                self.forget(entry, error)
-            elif entry.is_kept:
-                entry.value = value
-                entry.busy = False
-                self.admit(entry)
+    def note_change(self, entry: Entry) -> None:
+        """Note that a value needs a save. With `save_within_s=0`, give it a `commit`."""
+        self.changed[entry] = None
+        if self.within_s:
+            self.slots.watch()
+        elif entry.commit is None:
+            entry.commit = Commit(self.slots.lock)
+            self.save(entry)
 
-    def _run_save(self, entry: Entry, save: Callable[[Any, Any], Any]) -> None:
-        entry.save_began_s = monotonic_s()
-        failed_s = 0.0
-        try:
-            if entry.is_kept:
-                self._slots.run(save, entry.key, entry.value)
-        except BaseException:  # noqa: BLE001 - it is logged
-            failed_s = monotonic_s()
-            if count := self._failures.due(failed_s):
-                text = "save failed, so the value is kept service=%s key=%.200r count=%d"
-                log_failure(log, text, self._slots.name, entry.key, count)
-        with self._slots.lock:
-            if entry.is_kept:
-                self._end_save(entry, failed_s)
-        self._slots.discarded.clear()
+    def has_answered_change(self, entry: Entry) -> bool:
+        """Return whether forgetting a value would lose a change that a caller relies on."""
+        return bool(self.within_s) and entry in self.changed
 
-    def _end_save(self, entry: Entry, failed_s: float) -> None:
-        entry.saving = False
-        entry.failed_s = failed_s
-        self.kept_max -= 1
-        self._slots.counts[KeyCount.KEY_FAILED_SAVES if failed_s else KeyCount.KEY_SAVES] += 1
-        if failed_s:
-            self._failed_s = failed_s
-            entry.busy = False
-            self.admit(entry)
-        elif entry.waiters:  # `save` may have closed the value, so it is not used again.
-            self._discard(entry)
-            fence = next(iter(entry.waiters.values())).fence
-            self._slots.loads.run(partial(self._run_load, entry, fence))
+    def save(self, entry: Entry) -> None:
+        """Begin the save of a changed value, unless it has one."""
+        if not entry.saving:
+            entry.save_began_s = 0.0
+            entry.saving = self.begin_save(entry)
+
+    def stop_saving(self, entry: Entry) -> None:
+        """Note that a value has no save anymore."""
+        self.kept_max -= entry.leaving
+        entry.saving = entry.leaving = False
+
+    def end_save(self, entry: Entry, failure: Failure | None, is_current: bool = True) -> None:
+        """Take the outcome of a save; `is_current` unless the value has been changed since."""
+        was_leaving = entry.leaving
+        self.stop_saving(entry)
+        if failure is None:
+            self._new_failures = 0
+            if entry.failed_s:
+                entry.failed_s = 0.0
+                del self._failed[entry]
+            if is_current:
+                del self.changed[entry]
+                if was_leaving and not (entry.holders or entry.waiters):
+                    self.forget(entry, None)
+            elif entry.commit is not None:
+                self.save(entry)
+        elif self.within_s:
+            self._new_failures += entry not in self._failed
+            entry.failed_s = monotonic_s()
+            self._failed[entry] = None
+            self._failed.move_to_end(entry)
+            self.by_key.move_to_end(entry.key)
+            self.slots.watch()
         else:
-            self.forget(entry, None)
+            self.reset(entry, failure)
+        if len(self.by_key) > self.kept_max:
+            self.evict()
+
+    def look(self, now_s: float) -> bool:
+        """Begin the saves that are due; return False if none will be until the next change."""
+        has_timer = 0 < self.within_s < inf
+        if has_timer and now_s >= self._due_s:
+            self._due_s = now_s + self._period_s
+            self.save_changed()
+        # While all saves fail, a few of them find out when that is over.
+        count = SAVES_MAX if self._new_failures >= SAVES_MAX else None
+        for entry in list(islice((each for each in self._failed if not each.saving), count)):
+            self.save(entry)
+        self.evict(despite_failures=True)
+        return bool(self._failed or (has_timer and self.changed))

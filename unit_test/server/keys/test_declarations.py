@@ -311,7 +311,7 @@ class Cache:
     """Keeps its `PerKey` where the server does not see it before a call."""
 
     def __init__(self, save=None):
-        self._parts = [PerKey(lambda key, fence: fence, save)]
+        self._parts = [PerKey(lambda key, fence: fence, save, save_within_s=save and 0)]
 
     def fence(self, user: str) -> int:
         with self._parts[0].hold(user) as value:

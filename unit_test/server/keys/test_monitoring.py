@@ -14,7 +14,7 @@ import libevrpc
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.cli.main import main
 from libevrpc.config.credentials import write_secret
-from libevrpc.server.keys.values import KeyCount
+from libevrpc.server.keys.slots import KeyCount
 from unit_test.support.fleets import KEYS, Counter, Fleet, counting, keys_of, owners_among
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -62,9 +62,10 @@ def test_metrics_count_loads_saves_failures_and_forwarded_calls(fleet, store):
     wait_until(lambda: metrics_of(one)["keys_in_memory"] == 2)
     store.before_save = lambda key: 1 / (key != broken)
     one.server.drain()
-    wait_until(lambda: metrics_of(one)["keys_abandoned_total"] == 1)
-    names = "key_loads_total", "key_saves_total", "key_failed_saves_total", "keys_in_memory"
-    assert list(map(metrics_of(one).get, names)) == [2, 1, 1, 0]
+    wait_until(lambda: metrics_of(one)["key_failed_saves_total"] >= 3)  # longer than drain_s
+    names = "key_loads_total", "key_saves_total", "keys_abandoned_total", "keys_in_memory"
+    assert list(map(metrics_of(one).get, names)) == [2, 1, 0, 1]
+    store.before_save = bool
 
 
 @pytest.mark.slow
@@ -159,10 +160,10 @@ def test_a_slot_that_stays_unserved_is_trouble(fleet, store, pool, monkeypatch):
     row = SERVICE, one.address, "unserved keys", "It has not handed over 1 slot"
     wait_until(lambda: trouble() == [row], what=trouble)
     waiting = pool.submit(fleet.client(other.address).proxy(Counter).add, one.entered[0])
-    wait_until(lambda: one.server.statistics().moved)  # The holder has sent the call back.
+    wait_until(lambda: one.server.statistics().in_flight == 2)  # It waits at the holder.
     one.release.set()
     assert (call.result(), waiting.result()) == (1, 2)
-    assert one.server.statistics().failed == 0
+    assert (one.server.statistics().moved, one.server.statistics().failed) == (1, 0)
     wait_until(lambda: not trouble())
 
 

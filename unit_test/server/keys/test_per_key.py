@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import contextvars
+import math
 import threading
 import traceback
 import weakref
@@ -33,12 +34,14 @@ class Tool:
         steps: by the name of an event, such as `load ada`, what runs after it was logged.
     """
 
-    def __init__(self, size_max=10_000, saves=True, awaits=False):
+    def __init__(self, size_max=10_000, saves=True, awaits=False, within_s=math.inf):
         self.log, self.fences, self.steps = [], [], {}
         load, save = self._load, self._save
         if awaits:
             load, save = partial(self._awaited, load), partial(self._awaited, save)
-        self.values = PerKey(load, save if saves else None, size_max=size_max)
+        self.values = PerKey(
+            load, size_max=size_max, **{"save": save, "save_within_s": within_s} if saves else {}
+        )
 
     def _note(self, event):
         self.log.append(event)
@@ -87,8 +90,8 @@ def start():
     """Give a function that serves a `Tool`, which gets the attributes `server` and `client`."""
     with contextlib.ExitStack() as stack:
 
-        def start(size_max=10_000, saves=True, awaits=False, **settings):
-            tool = Tool(size_max, saves, awaits)
+        def start(size_max=10_000, saves=True, awaits=False, within_s=math.inf, **settings):
+            tool = Tool(size_max, saves, awaits, within_s)
             settings = {"workers": 16, "threads": 1, "call_timeout_max_s": FOR_EVER_S} | settings
             served = stack.enter_context(testing.serve(tool, **settings))
             tool.server, tool.client = served.server, served.client
@@ -389,12 +392,12 @@ def test_the_least_recently_held_value_that_nobody_holds_is_evicted(world, start
 
 
 @virtual
-def test_values_beyond_the_size_are_evicted_once_they_are_free(world, start):
+def test_a_load_beyond_the_margin_waits_until_a_value_is_free_and_evicted(world, start):
     tool = start(size_max=1)
     calls = [begin(world, tool, "Tool.hold_async", user, "", 5) for user in "abc"]
     assert [each.result() for each in calls] == [1, 1, 1]
     world.advance(0.01)
-    assert tool.log[3:] == ["save a", "save b"]
+    assert tool.log == ["load a", "load b", "save a", "load c", "save b"]
 
 
 @slow
@@ -420,14 +423,12 @@ def test_a_value_whose_save_fails_is_kept_and_saved_later(world, start, method, 
     tool.steps.clear()
     tool.log.clear()
     world.advance(1)
-    begin(world, tool, method, "eve")
-    assert sorted(tool.log) == ["load eve", "save ada", "save bob"]
+    assert tool.log == ["save ada"]
 
 
 @slow
 @virtual
-def test_one_key_that_cannot_be_saved_does_not_stop_the_evictions(world, start, monkeypatch):
-    monkeypatch.setattr("libevrpc.server.keys.values.EXCESS_MIN", 4)
+def test_one_key_that_cannot_be_saved_does_not_stop_the_evictions(world, start):
     tool = start(size_max=2)
     tool.steps["save ada"] = raising(ValueError("this value cannot be written"))
     for user in ("ada", *map(str, range(15))):
@@ -439,21 +440,187 @@ def test_one_key_that_cannot_be_saved_does_not_stop_the_evictions(world, start, 
 @slow
 @virtual
 @pytest.mark.parametrize("step", [pause(20), raising(OSError())], ids=["hangs", "fails"])
-def test_values_that_cannot_be_saved_are_limited(world, start, monkeypatch, step):
-    monkeypatch.setattr("libevrpc.server.keys.values.EXCESS_MIN", 3)
+def test_new_keys_wait_while_no_value_can_be_saved(world, start, step):
     tool = start(size_max=2)
-    tool.steps = {f"save {user}": step for user in "abcde"}
-    for user in "abcde":
+    tool.steps = {f"save {user}": step for user in "abc"}
+    for user in "abc":
         begin(world, tool, "Tool.hold", user).result()
-    with fails("RESOURCE_EXHAUSTED", "5 keys in memory"):
-        tool.client.call("Tool.hold", "f")
-    assert tool.client.call("Tool.hold", "e") == 2
+    with fails("DEADLINE_EXCEEDED"):
+        tool.client.call("Tool.hold", "impatient", timeout_s=1)
+    waiting = begin(world, tool, "Tool.hold", "d")
     tool.steps.clear()
-    world.advance(21)
-    with contextlib.suppress(RpcError):  # It may only begin the saves that make room.
-        tool.client.call("Tool.hold", "f")
-    world.advance(1)
-    assert tool.client.call("Tool.hold", "g") == 1
+    assert waiting.result() == 1
+    assert "load impatient" not in tool.log
+
+
+@virtual
+def test_without_a_save_or_a_size_no_value_is_evicted(start, monkeypatch):
+    monkeypatch.setattr("libevrpc.server.keys.values.SIZE_MAX", 2)
+    tool = start(size_max=None, saves=False)
+    assert [tool.client.call("Tool.hold", user) for user in "ab"] == [1, 1]
+    with fails("RESOURCE_EXHAUSTED", "size_max"):
+        tool.client.call("Tool.hold", "c")
+    assert [tool.client.call("Tool.hold", user) for user in "ab"] == [2, 2]
+
+
+# -- save_within_s --------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("within_s", [None, -1, math.nan, "1", True])
+def test_a_save_needs_its_timing(within_s):
+    with pytest.raises(UsageError, match="save_within_s"):
+        PerKey(slice, slice, save_within_s=within_s)
+    with pytest.raises(UsageError, match="needs a save"):
+        PerKey(slice, save_within_s=1)
+
+
+@virtual
+def test_a_changed_value_is_saved_in_time_and_stays_in_memory(world, start, method):
+    tool = start(within_s=10)
+    for count in (1, 3):
+        tool.log.clear()
+        assert [tool.client.call(method, "ada") for _ in "ab"] == [count, count + 1]
+        world.advance(10)
+        assert tool.log[-1:] == ["save ada"] * tool.log.count("save ada") != []
+        world.advance(100)
+    tool.client.call(method, "ada", "", 0, True)
+    tool.server.stop()
+    assert tool.log == ["save ada"]
+
+
+@virtual
+def test_a_timely_save_waits_for_an_exclusive_hold_but_not_for_a_shared_one(world, start):
+    tool = start(within_s=2)
+    for user in ("ada", "bob"):
+        tool.client.call("Tool.hold", user)
+        begin(world, tool, "Tool.hold_async", user, "", 50, user == "bob")
+    world.advance(3)
+    assert tool.log[2:] == ["save bob"]
+    world.advance(47.1)
+    assert tool.log[2:] == ["save bob", "save ada"]
+
+
+@virtual
+def test_with_0_the_waiting_calls_of_a_key_share_a_save_before_their_replies(world, start):
+    tool = start(within_s=0)
+    tool.steps["save ada"] = pause(5)
+    calls = [begin(world, tool, "Tool.hold_async", "ada") for _ in range(10)]
+    world.advance(4)
+    assert not any(each.done() for each in calls)
+    world.advance(2)
+    assert [each.done() for each in calls] == [True] + [False] * 9
+    assert [each.result() for each in calls] == [*range(1, 11)]
+    tool.client.call("Tool.hold", "ada", "", 0, True)
+    tool.server.stop()
+    assert tool.log == ["load ada", "save ada", "save ada"]
+
+
+@virtual
+def test_with_0_a_failed_save_fails_the_calls_that_have_seen_the_change(world, start, method):
+    tool = start(within_s=0)
+    tool.steps["save ada"] = lambda: (pause(5)(), tool.steps.clear(), 1 / 0)
+    writer = begin(world, tool, method, "ada")
+    reader = begin(world, tool, method, "ada", "", 0, True)
+    later = begin(world, tool, method, "ada")
+    for call in (writer, reader):
+        with fails("UNAVAILABLE", "may or may not be stored"):
+            call.result()
+    assert later.result() == 1
+    assert tool.log == ["load ada", "save ada"] * 2
+
+
+@virtual
+def test_with_0_a_hold_that_fails_is_saved_and_not_undone(start):
+    def fail():
+        with tool.values.hold("ada") as value:
+            value.append(None)
+            raise UnknownUserError("ada")
+
+    tool = start(within_s=0)
+    tool.steps["run"] = fail
+    with fails("FAILED_PRECONDITION"):
+        tool.client.call("Tool.run", "ada")
+    assert tool.log[-1] == "save ada"
+    assert tool.client.call("Tool.hold", "ada") == 2
+
+
+# -- loads and saves that hang --------------------------------------------------------------
+
+
+@virtual
+@pytest.mark.parametrize("what", ["load", "save"])
+def test_a_plain_function_that_hangs_is_logged_and_not_run_again(world, start, caplog, what):
+    tool = start(within_s=1)
+    tool.steps[f"{what} ada"] = pause(80)
+    begin(world, tool, "Tool.hold", "ada")
+    world.advance(70)
+    assert tool.log.count(f"{what} ada") == 1
+    assert f"{what} has not returned within 10 s service=Tool key='ada'" in caplog.text
+    world.advance(30)
+
+
+@slow
+@virtual
+@pytest.mark.parametrize("what", ["load", "save"])
+def test_an_async_function_that_hangs_is_cancelled_and_then_gets_more_time(world, what):
+    async def run(name, key, argument):
+        spans.append([name, world.now_s])
+        try:
+            await asyncio.sleep(45 if name == what else 0)
+        finally:
+            spans[-1][1] = round(world.now_s - spans[-1][1])
+        return []
+
+    tool, spans = Tool(), []
+    tool.values = PerKey(partial(run, "load"), partial(run, "save"), save_within_s=1)
+    with testing.serve(tool, threads=1) as served:
+        for _ in range(2):
+            with contextlib.suppress(RpcError):
+                served.client.call("Tool.hold_async", "ada", timeout_s=1)
+            world.advance(40)
+        world.advance(100)
+    assert [span_s for name, span_s in spans if name == what][:2] == [30, 45]
+
+
+# -- the turn after the block ---------------------------------------------------------------
+
+
+@virtual
+@pytest.mark.parametrize("then", ["sleeps", "waits", "holds", "calls"])
+def test_a_plain_call_keeps_its_turn_until_it_waits_holds_or_calls(world, start, then):
+    def run():
+        with tool.values.hold("ada"):
+            pass
+        if then == "waits":
+            libevrpc.current_controller().wait_cancelled(0)
+        elif then == "holds":
+            with other.hold("ada"):
+                pass
+        elif then == "calls":
+            tool.client.call("Tool.hold", "ada")
+        pause(5)()
+
+    tool, other = start(), PerKey(slice)
+    tool.steps["run"] = run
+    begin(world, tool, "Tool.run", "ada")
+    with world.takes(4.99 if then == "sleeps" else 0, within_s=0.05):
+        tool.client.call("Tool.hold_async", "ada", timeout_s=100)
+    world.advance(5)
+
+
+@virtual
+def test_an_async_call_gives_up_its_turn_when_it_awaits(world, start):
+    async def run():
+        async with tool.values.hold("ada"):
+            pass
+        await asyncio.sleep(5)
+
+    tool = start()
+    tool.steps["run"] = run
+    begin(world, tool, "Tool.run_async", "ada")
+    with world.takes(0, within_s=0.05):
+        tool.client.call("Tool.hold", "ada")
+    world.advance(5)
 
 
 # -- the end --------------------------------------------------------------------------------
@@ -494,7 +661,7 @@ def test_a_stop_abandons_a_key_that_it_cannot_save_and_saves_the_rest(world, sta
     assert 3 <= world.now_s - began_s < 15
     assert "save bob" in tool.log
     assert ("save ada" in tool.log) == fault.startswith("save")
-    [line] = [each for each in caplog.messages if "abandoned without" in each]
+    [line] = [each for each in caplog.messages if "abandoned" in each and "keys=1" in each]
     assert "'ada'" in line
     tool.log.clear()
     world.advance(100)
@@ -589,7 +756,12 @@ def test_a_slow_destructor_of_an_evicted_value_stops_no_other_key(saves):
 
     @libevrpc.service(key="name")
     class Models:
-        _models = PerKey(lambda name, fence: Model(), slice if saves else None, size_max=2)
+        _models = PerKey(
+            lambda name, fence: Model(),
+            slice if saves else None,
+            save_within_s=math.inf if saves else None,
+            size_max=2,
+        )
 
         def use(self, name: str) -> None:
             with self._models.hold(name) as model:

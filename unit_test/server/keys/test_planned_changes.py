@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import itertools
 import queue
 import threading
 import zlib
@@ -183,7 +184,7 @@ def test_a_held_key_moves_after_its_call_and_delays_no_other_key(store, pair, po
     changed = pool.submit(getattr(pair.first.server, change))
     wait_until(lambda: {*map(pair.at_second.where, pair.other_keys)} == {pair.second.address})
     waiting = [pool.submit(each.add, pair.key) for each in (pair.at_first, pair.at_second)]
-    wait_until(lambda: pair.second.server.statistics().in_flight == 2)
+    wait_until(lambda: pair.first.server.statistics().in_flight == 3)
     assert store.loaded[pair.key] is pair.first
     pair.first.release.set()
     assert [blocked.result(), *sorted(each.result() for each in waiting)] == [1, 2, 3]
@@ -254,22 +255,34 @@ def test_a_stream_that_begins_during_a_hand_over_waits_at_the_next_owner(pair, p
 
 
 @slow
-@pytest.mark.parametrize("change", ["drain", "stop"])
-def test_a_key_that_is_held_after_drain_s_is_abandoned_alone(fleet, store, pool, caplog, change):
+def test_a_key_that_is_held_after_drain_s_moves_once_it_can_be_saved(fleet, store, pool):
+    pair = Pair(fleet, store, drain_s=0.3)
+    assert pair.routed.add(pair.key) == 1
+    blocked = pair.block(pool)
+    pair.first.server.drain()
+    with fails("UNAVAILABLE", "drain_s"):
+        blocked.result()
+    waiting = pool.submit(pair.at_second.add, pair.key)
+    pair.first.release.set()
+    assert waiting.result() == 3
+    pair.shared_by(pair.second)
+
+
+@slow
+def test_a_stop_abandons_only_the_key_that_is_held_after_drain_s(fleet, store, pool, caplog):
     pair = Pair(fleet, store, drain_s=0.3)
     for key in KEYS:
         pair.routed.add(key)
     blocked = pair.block(pool)
     store.loaded.pop(pair.key)  # It will never be saved.
-    changed = pool.submit(getattr(pair.first.server, change))
+    changed = pool.submit(pair.first.server.stop)
     with fails("UNAVAILABLE", "drain_s"):
         blocked.result()
     assert pair.at_second.add(pair.key) == 1
     pair.first.release.set()
     changed.result()
     assert {pair.at_second.add(key) for key in pair.other_keys} == {2}
-    [line] = [each for each in caplog.messages if "abandoned" in each]
-    assert "keys=1" in line
+    [line] = [each for each in caplog.messages if "unsaved=1" in each]
     assert repr(pair.key) in line
 
 
@@ -330,7 +343,6 @@ def test_a_move_waits_for_a_load_that_has_outlived_its_call(fleet, store, pair, 
     wait_until(lambda: pair.at_second.where(pair.other_keys[0]) == pair.second.address)
     waiting = fleet.client(pair.second.address).future("Counter.add", pair.key)
     wait_until(lambda: pair.second.server.statistics().in_flight)
-    wait_until(lambda: not pair.first.server.statistics().in_flight)
     release.set()
     assert waiting.result() == 1
 
@@ -343,7 +355,7 @@ def test_calls_that_wait_for_a_slow_key_follow_it_to_its_next_owner(fleet, store
     calls = [client.future("Counter.add", pair.key) for _ in range(20)]
     wait_until(lambda: pair.first.server.statistics().in_flight == 21)
     pair.first.server.drain()
-    wait_until(lambda: pair.second.server.statistics().in_flight >= 18)
+    wait_until(lambda: pair.at_second.where(pair.other_keys[0]) == pair.second.address)
     pair.first.release.set()
     assert [blocked.result(), *sorted(each.result() for each in calls)] == [*range(1, 22)]
 
@@ -441,7 +453,7 @@ def test_a_deferred_reply_keeps_its_key(fleet, store):
     first.server.set_ready(False)
     owners_among(client.proxy(Lasting).where, second)
     waiting = client.future("Counter.add", "ada")
-    wait_until(lambda: second.server.statistics().in_flight)
+    wait_until(lambda: first.server.statistics().in_flight == 2)
     first.release.set()
     assert (deferred.result(), waiting.result()) == (1, 2)
 
@@ -546,3 +558,45 @@ def test_the_old_owner_serves_the_keys_whose_saves_are_not_due_yet(
     changed.result()
     wait_until(lambda: pair.at_second.where(last) == pair.second.address)
     assert pair.routed.add(last) == 5
+
+
+@slow
+@pytest.mark.parametrize("change", ["drain", "unready", "remove"])
+def test_an_owner_keeps_and_serves_the_keys_that_it_cannot_save(fleet, store, monkeypatch, change):
+    monkeypatch.setattr("libevrpc.server.keys.keys.SAVE_PATIENCE_S", 0.1)
+    pair, tries = Pair(fleet, store, drain_s=0.1), []
+    server = pair.first.server
+    assert pair.routed.add(pair.key) == 1
+    store.before_save = lambda key: (tries.append(key), 1 / 0)
+    if change == "remove":
+        server.remove_service("Counter")
+    else:
+        server.drain() if change == "drain" else server.set_ready(False)
+    wait_until(lambda: len(tries) > 2)
+    if change != "remove":
+        assert [each.add(pair.key) for each in (pair.routed, pair.at_second)] == [2, 3]
+    store.before_save = bool
+    pair.shared_by(pair.second)
+    assert pair.at_second.read(pair.key) == (1 if change == "remove" else 3)
+
+
+@slow
+@pytest.mark.parametrize("change", ["drain", "stop"])
+def test_a_save_may_call_another_key_even_of_its_own_slot(fleet, store, pair, caplog, change):
+    def slot_of(key):
+        return zlib.crc32(key.encode()) % KEY_SLOTS
+
+    users = [f"member {each}" for each in range(200)]
+    users += itertools.islice(
+        (key for key in map(str, itertools.count()) if slot_of(key) == slot_of(pair.key)), 2
+    )
+    for user in (pair.key, *users):
+        pair.routed.add(user)
+    own = {each for each in users if store.loaded[each] is pair.first}
+    store.before_save = lambda key: key in own and pair.routed.add(pair.key)
+    getattr(pair.first.server, change)()
+    wait_until(lambda: own <= store.counts.keys())
+    store.before_save = bool
+    assert pair.at_second.read(pair.key) == 1 + len(own)
+    assert "abandoned" not in caplog.text
+    assert "save failed" not in caplog.text

@@ -1,0 +1,124 @@
+"""`StoredValues`: values whose JSON is kept in a database."""
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from libevrpc.call.keys import bytes_of
+from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.server.keys.database import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from libevrpc.server.keys.slots import Slots
+from libevrpc.server.keys.store import Store
+from libevrpc.server.keys.stored_type import StoredType
+from libevrpc.server.keys.values import DROP_COST, Entry, Holder, Values
+
+_CHANGED_WHILE_SHARED = (
+    "the value was changed under a shared hold, and the change is undone: remove shared=True"
+)
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class Decoded:
+    """The `Entry.value` of a stored value. It is None instead until a holder has read the JSON.
+
+    Attributes:
+        unknown: the fields of its row that its class lacks.
+        data: its JSON at the end of the last hold, which shows whether the next one has changed it.
+    """
+
+    value: Any
+    unknown: object
+    data: bytes
+
+
+class StoredValues(Values):
+    """Makes each hold all or nothing, and has its `Store` commit the result.
+
+    A hold is undone by dropping the object, so that the next holder reads `Entry.data` again. Only
+    holders turn objects into JSON and back, since that may run code of the program.
+    """
+
+    save_cost = DROP_COST
+
+    def __init__(
+        self, slots: Slots, kind: StoredType, name: str, size_max: int, within_s: float
+    ) -> None:
+        super().__init__(slots, size_max, within_s)
+        self.name = name
+        self._kind = kind
+        self._store: Store = slots.store
+
+    def enqueue(self, key: Any, slot: int, fence: int, call: object, holder: Holder) -> Entry:
+        """See `Values`."""
+        if key not in self.by_key and (length := len(bytes_of(key))) > KEY_BYTES_MAX:
+            text = f"the key has {length} bytes, and that of a stored value at most {KEY_BYTES_MAX}"
+            raise RpcError(StatusCode.INVALID_ARGUMENT, text)
+        return super().enqueue(key, slot, fence, call, holder)
+
+    def begin_load(self, entry: Entry) -> None:
+        """See `Values`."""
+        self._store.load(entry)
+
+    def begin_save(self, entry: Entry) -> bool:
+        """See `Values`."""
+        self._store.commit(entry)
+        return True
+
+    def save_changed(self) -> None:
+        """See `Values`. The check of the fences ends the answers of a former owner."""
+        super().save_changed()
+        self._store.check_fences()
+
+    def look(self, now_s: float) -> bool:
+        """See `Values`."""
+        self._store.interrupt_if_hung(now_s)
+        super().look(now_s)
+        return bool(self.by_key) or self._store.is_busy
+
+    # -- for holders: not under the lock ------------------------------------------------
+
+    def decoded(self, entry: Entry, loads: int) -> Decoded:
+        """Read the JSON of a value, for a holder that has found it after `loads` resets.
+
+        Raises:
+            StoredValueError: it does not fit its class.
+        """
+        with self.slots.lock:
+            data, stored = entry.data, entry.stored
+        try:
+            value, unknown = self._kind.read(data or stored, data is None)
+            decoded = Decoded(value, unknown, self._written(value, unknown))
+            stored = stored or self._new_data
+        except Exception as exc:
+            exc.add_note(f"service={self.slots.name} key={entry.key!r:.200}")
+            with self.slots.lock:
+                if entry.loads == loads and entry.data is None:  # An operator may mend the row.
+                    self.reset(entry)
+            raise
+        with self.slots.lock:
+            if entry.loads == loads and entry.value is None:
+                entry.value = decoded
+                if entry.data is None:
+                    entry.data, entry.stored = decoded.data, stored
+                    if decoded.data != stored:  # as with a new field whose default is random
+                        self.note_change(entry)
+        return decoded
+
+    @cached_property
+    def _new_data(self) -> bytes:
+        """The JSON of a new key's value. It needs no row, so a read of an unknown key adds none."""
+        return self._kind.write(*self._kind.read(None, False))
+
+    def _written(self, value: object, unknown: object) -> bytes:
+        data = self._kind.write(value, unknown)
+        if len(data) > VALUE_BYTES_MAX:
+            text = f"the value would have {len(data)} bytes, and a stored one has at most"
+            raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"{text} {VALUE_BYTES_MAX}")
+        return data
+
+    def data_after(self, decoded: Decoded, shared: bool) -> bytes:
+        """Return the JSON of a value at the end of a hold; raise if it cannot be stored."""
+        data = self._written(decoded.value, decoded.unknown)
+        if shared and data != decoded.data:
+            raise UsageError(_CHANGED_WHILE_SHARED)
+        return data
