@@ -545,7 +545,7 @@ def last_servers_expire(before):
     return sweep
 
 
-@planted(16, "I7", "only the first report of a server counts", Members, "_note_life")
+@planted(22, "I7", "only the first report of a server counts", Members, "_note_life")
 def later_reports_ignored(before):
     return lambda self, known, load, now_s: None
 
