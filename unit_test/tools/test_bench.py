@@ -7,8 +7,10 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
+from launch.postgres import POSTGRES
 
 from unit_test.support.parallel import PATIENT_S
+from unit_test.support.services import require
 
 TOOLS = Path(__file__).resolve().parent.parent.parent / "tools"
 PEERS = ["C epoll echo", "libevrpc inline", "libevrpc workers", "libevrpc, its own client"]
@@ -69,6 +71,21 @@ def test_state_by_key_is_measured() -> None:
     assert run.returncode == 0, run.stderr
     figures = json.loads(run.stdout)
     assert min(figures[e] for e in ("by_key_to_unkeyed", "forwarded_to_direct", "move_max_ms")) > 0
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_stored_values_are_measured_and_counted() -> None:
+    require("" if POSTGRES else "postgres")
+    pytest.importorskip("psycopg")
+    command = [sys.executable, str(TOOLS / "bench" / "stored.py"), "hot", "cold", "stop"]
+    command += ["--sides", "async", "--rounds", "1", "--seconds", "0.1", "--values", "200"]
+    run = subprocess.run(command, capture_output=True, text=True, timeout=55)
+    assert run.returncode == 0, run.stderr
+    rows = [line.partition("libevrpc, async |")[2] for line in run.stdout.splitlines()]
+    figures = [row.replace(",", "").strip("| -").split(" | ") for row in rows if row]
+    assert [sum(float(each) > 0 for each in row) for row in figures] == [2, 6, 1]
+    assert run.stdout.endswith("differ from the answered calls: 0\n")
 
 
 @pytest.mark.live
