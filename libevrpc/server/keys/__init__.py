@@ -6,8 +6,11 @@ Only a server with such a service imports this package. One call takes these ste
    the key's slot, the call *visits* that slot until its handler is done.
 2. Otherwise the call leaves its thread. `detours.py` lets it wait, starts it again, or passes it
    to `forwarding.py`, which sends it to the owner.
-3. The handler holds the key's value in a `PerKey` (`per_key.py`). `values.py` loads, saves and
-   evicts values, on the threads of `jobs.py`.
+3. The handler holds the key's value in a `PerKey` (`per_key.py`, `holds.py`). `values.py` decides
+   when values are loaded, saved and evicted. `own_values.py` does that by the program's functions,
+   on the threads of `jobs.py`.
+4. For a stored value, `stored.py` makes JSON of each hold's result (`stored_type.py`), and the
+   reply waits for a `Commit`. `store.py` writes the values of all calls to the `database`.
 
 `libevrpc/cluster/ownership.py` decides which slots the server serves. `service.py` drives these
 rules, and `handover.py` releases the slots that they close. `keys.py` has all such services of a
