@@ -65,16 +65,18 @@ def test_a_former_owner_loses_only_the_slots_that_have_moved(owner):
         assert old.commit(fences, [(2, "", b"bob", b"3"), (0, *ANN, b"2")]) == ({0, 1}, {})
         assert old.commit(fences, []) == ({0, 1}, {})
         assert old.load(fences, [ANN])[0] == {0, 1}
+        old.close()
     assert new.load({0: 2}, [ANN, ("", b"bob")]) == (set(), {ANN: b"1", ("", b"bob"): b"3"})
 
 
 def test_keys_names_and_services_are_compared_as_bytes(owner):
     keys = [b"", b"a", b"A", b"a ", b"a\0", b"a\0b", b"\xff'\\%s", "á".encode(), b"1", b"01"]
     pairs = [(name, key) for name in ("", "n", "N", "n ", "ñ'{}", "1", "01") for key in keys]
-    services = "Carts", "carts", "Carts ", "Cärts'{}"
+    services = "Carts", "carts", "Carts ", "Cärts'{}\\%s?$1"
     stored = {
         service: {
-            pair: f'["{service}😀\\u0000\\\\", {at}]'.encode() for at, pair in enumerate(pairs)
+            pair: f'["{len(service)}{service[0]}😀\\u0000\\\\", {at}]'.encode()
+            for at, pair in enumerate(pairs)
         }
         for service in services
     }
@@ -125,14 +127,12 @@ def test_of_two_servers_with_the_same_fence_only_one_owns_a_slot(owner):
     assert second.load({0: 1}, [ANN]) == (set(), {})
 
 
-def test_the_first_use_raises_all_served_slots_and_a_lost_one_is_tried_again(owner, database_url):
+def test_the_first_use_raises_all_served_slots(owner, database_url):
     old, new = owner(1), owner(2, slots=[3])
     new.load({3: 2}, [])
     assert old.load({3: 1}, [])[0] == {3}
     fences = "SELECT slot, fence FROM libevrpc_fences ORDER BY slot"
     assert run_sql(database_url, fences) == [(0, 1), (1, 1), (2, 1), (3, 2)]
-    run_sql(database_url, "UPDATE libevrpc_fences SET fence = 0 WHERE slot = 3")
-    assert old.load({3: 1}, [])[0] == set()
 
 
 def test_no_commit_lands_after_the_next_owner_has_loaded(owner):
@@ -445,11 +445,17 @@ def test_a_missing_driver_names_its_extra(system, driver, monkeypatch):
 
 def test_an_unfit_file_is_named(tmp_path):
     (tmp_path / "text.db").write_text("This is no database. " * 10)
-    run_sql(str(tmp_path / "wide.db"), "PRAGMA encoding = 'UTF-16'", "CREATE TABLE other (a)")
-    causes = {"text.db": "not a database", "wide.db": "UTF-8", "absent/a.db": "unable to open"}
+    causes = {"text.db": "not a database", "absent/a.db": "unable to open"}
     for name, cause in causes.items():
         with pytest.raises(ConfigError, match=f"{re.escape(str(tmp_path / name))}: .*{cause}"):
             open_database(str(tmp_path / name), "Carts", list)
+
+
+def test_a_file_in_utf_16_holds_the_same_json(tmp_path):
+    run_sql(path := str(tmp_path / "wide.db"), "PRAGMA encoding = 'UTF-16'", "CREATE TABLE a (b)")
+    with closing(open_database(path, "Cärts", list)) as database:
+        database.commit({0: 1}, [(0, "ñ", b"ann", value := '"thé"'.encode())])
+        assert database.load({0: 1}, [("ñ", b"ann")]) == (set(), {("ñ", b"ann"): value})
 
 
 def test_a_relative_path_outlasts_a_change_of_the_folder(tmp_path, monkeypatch):

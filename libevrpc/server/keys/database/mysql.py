@@ -4,7 +4,6 @@ Texts and bytes are sent in Base64, which no SQL mode or character set changes. 
 digits could double a commit, beyond MariaDB's default `max_allowed_packet` of 16 MiB.
 """
 
-import socket
 import ssl
 from base64 import b64encode
 from collections.abc import Iterable, Sequence
@@ -15,7 +14,6 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pymysql
 
 from libevrpc.server.keys.database.rules import (
-    FORMAT_VERSION,
     KEY_BYTES_MAX,
     WAIT_S,
     Connection,
@@ -31,27 +29,6 @@ _TEXTS = "user", "password", "unix_socket", "ssl_ca", "ssl_cert", "ssl_key", "ss
 _FLAGS = "ssl_disabled", "ssl_verify_cert", "ssl_verify_identity"
 """With `_TEXTS`, the arguments of PyMySQL that a URL's query may have."""
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
-_SESSION = (
-    "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
-    f"""SET sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_select_limit = {2**63},
-    innodb_lock_wait_timeout = {WAIT_S}, lock_wait_timeout = {WAIT_S}""",
-)
-_TABLES = (
-    """libevrpc_fences (
-    service VARBINARY(1024), slot INT, fence BIGINT NOT NULL, run BIGINT NOT NULL,
-    PRIMARY KEY (service, slot))""",
-    f"""libevrpc_values (
-    service VARBINARY(1024), name VARBINARY(255), `key` VARBINARY({KEY_BYTES_MAX}),
-    value MEDIUMTEXT NOT NULL, PRIMARY KEY (service, name, `key`))""",
-    "libevrpc_store (version INT PRIMARY KEY, id CHAR(32) NOT NULL)",
-)
-_TABLE_OPTIONS = "ENGINE = InnoDB ROW_FORMAT = DYNAMIC CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
-# The assignments run from left to right, so the first one sees the old fence.
-_RAISE = """
-INSERT INTO libevrpc_fences (service, run, slot, fence) VALUES {} ON DUPLICATE KEY UPDATE
-run = IF((fence, run) < (VALUES(fence), VALUES(run)), VALUES(run), run),
-fence = GREATEST(fence, VALUES(fence))"""
-_FENCES = "SELECT slot, fence FROM libevrpc_fences WHERE service = {} AND run = {} AND slot IN ({})"
 _READ = """
 SELECT name, `key`, CAST(value AS BINARY) FROM ({}) AS asked STRAIGHT_JOIN libevrpc_values
 FORCE INDEX (PRIMARY) ON service = {} AND name = asked.n AND `key` = asked.k"""
@@ -111,24 +88,26 @@ def _options(url: str) -> dict[str, Any]:
 
 
 class _Mysql(Connection):
+    session = (
+        "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
+        f"""SET sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION,ANSI_QUOTES',
+        sql_select_limit = {2**63}, innodb_lock_wait_timeout = {WAIT_S},
+        lock_wait_timeout = {WAIT_S}""",
+    )
+    # A primary key has at most 3,072 bytes.
+    types = "VARBINARY(1000)", f"VARBINARY({KEY_BYTES_MAX})", "MEDIUMTEXT COLLATE utf8mb4_bin"
+    create = f"{Connection.create} ENGINE = InnoDB ROW_FORMAT = DYNAMIC"
+    # The assignments run from left to right, so the first one sees the old fence.
+    if_higher = """ON DUPLICATE KEY UPDATE
+    run = IF((fence, run) < (VALUES(fence), VALUES(run)), VALUES(run), run),
+    fence = GREATEST(fence, VALUES(fence))"""
+
     def __init__(self, url: str, service: str, run: int) -> None:
-        self._service, self._run = _literal(service.encode()), run
-        options = _options(url)
         # With timeouts the socket is non-blocking, as `twin` needs.
-        options |= dict.fromkeys(("read_timeout", "write_timeout"), 2 * WAIT_S)
-        try:
-            self._driver = pymysql.connect(charset="utf8mb4", autocommit=True, **options)
-        except (pymysql.Error, OSError, RuntimeError, ValueError) as exc:
-            raise DatabaseError(str(exc)) from None
+        options = _options(url) | dict.fromkeys(("read_timeout", "write_timeout"), 2 * WAIT_S)
+        self._driver = pymysql.connect(charset="utf8mb4", autocommit=True, **options)
         own = self._driver._sock  # noqa: SLF001  # It has no public name.
-        self.twin = socket.socket(fileno=socket.dup(own.fileno()))
-        self.twin.setblocking(False)
-        try:
-            for statement in _SESSION:
-                self.query(statement)
-        except DatabaseError:
-            self.close()
-            raise
+        super().__init__(_literal(service.encode()), run, own.fileno())
 
     def query(self, statement: str) -> Sequence[Any]:
         try:
@@ -142,26 +121,10 @@ class _Mysql(Connection):
                 raise RefusedError(f"error {code} (SQLSTATE {state})") from None
             raise DatabaseError(str(exc)) from None
 
-    def create(self, store_id: str) -> None:
-        for table in _TABLES:
-            self.query(f"CREATE TABLE IF NOT EXISTS {table} {_TABLE_OPTIONS}")
-        self.query(f"INSERT IGNORE INTO libevrpc_store VALUES ({FORMAT_VERSION}, '{store_id}')")
-
-    def highest_fence(self) -> int:
-        select = f"SELECT max(fence) FROM libevrpc_fences WHERE service = {self._service}"
-        return self.query(select)[0][0] or 0
-
-    def raise_fences(self, fences: Sequence[tuple[int, int]]) -> None:
-        rows = (f"({self._service}, {self._run}, {slot}, {fence})" for slot, fence in fences)
-        self.query(_RAISE.format(",".join(rows)))
-
     def load(self, fences: Fences, keys: Sequence[Key]) -> Loaded:
         asked = _table(f"{_literal(name.encode())} n, {_literal(key)} k" for name, key in keys)
-        found = self.query(_READ.format(asked, self._service)) if keys else ()
-        slots = ",".join(map(str, fences)) or "NULL"
-        stored = self.query(_FENCES.format(self._service, self._run, slots))
-        lost = {slot for slot, _ in fences.items() - stored}
-        return lost, {(name.decode(), key): value for name, key, value in found}
+        found = self.query(_READ.format(asked, self.service)) if keys else ()
+        return self.lost(fences), {(name.decode(), key): value for name, key, value in found}
 
     def commit(self, fences: Fences, rows: Sequence[Row]) -> set[int]:
         given = _table(
@@ -169,8 +132,8 @@ class _Mysql(Connection):
             f" {_literal(value)} v"
             for slot, name, key, value in sorted(rows)
         )
-        self.query(_WRITE.format(given, self._service, self._run))
-        return self.load(fences, ())[0]
+        self.query(_WRITE.format(given, self.service, self.run))
+        return self.lost(fences)
 
     def close(self) -> None:
         self._driver.close()

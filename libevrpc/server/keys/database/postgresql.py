@@ -4,7 +4,6 @@ A load or a commit is one prepared statement, whose parameters are arrays. It ru
 blocking call, which releases the GIL once; a cursor of psycopg would release it several times.
 """
 
-import socket
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from struct import Struct
@@ -13,9 +12,9 @@ import psycopg
 from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq.abc import PGresult
+from psycopg.sql import Literal
 
 from libevrpc.server.keys.database.rules import (
-    FORMAT_VERSION,
     WAIT_S,
     Connection,
     DatabaseError,
@@ -37,28 +36,11 @@ SET default_transaction_isolation = 'read committed'; SET lock_timeout = '{WAIT_
 SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET jit = off;
 SELECT set_config('synchronous_commit', 'on', false)
 WHERE current_setting('synchronous_commit') = 'off'"""
-# One query is one transaction. Without the lock, simultaneous ones fail despite IF NOT EXISTS.
-_CREATE = f"""
-SELECT pg_advisory_xact_lock({int.from_bytes(b"libevrpc")});
-CREATE TABLE IF NOT EXISTS libevrpc_fences (
-    service text COLLATE "C", slot integer, fence bigint NOT NULL, run bigint NOT NULL,
-    PRIMARY KEY (service, slot));
-CREATE TABLE IF NOT EXISTS libevrpc_values (
-    service text COLLATE "C", name text COLLATE "C", key bytea, value json NOT NULL,
-    PRIMARY KEY (service, name, key));
-CREATE TABLE IF NOT EXISTS libevrpc_store (version integer PRIMARY KEY, id text NOT NULL);
-INSERT INTO libevrpc_store VALUES ({FORMAT_VERSION}, '{{}}') ON CONFLICT DO NOTHING"""
 # In each statement, $1 is the service, $2 the run, $3 has slots and $4 their fences. Subqueries
 # stand in place of joins, so that the planner has no choice but one look-up for each element.
 _STORED = "SELECT fence FROM libevrpc_fences WHERE service = $1 AND run = $2 AND slot = own.slot"
 _OWN = "unnest($3::bigint[], $4::bigint[]) WITH ORDINALITY AS own (slot, fence, number)"
 _STATEMENTS = {
-    b"highest": "SELECT coalesce(max(fence), 0) FROM libevrpc_fences WHERE service = $1",
-    b"raise": f"""
-INSERT INTO libevrpc_fences AS stored (service, run, slot, fence)
-SELECT $1::text, $2::bigint, slot, fence FROM {_OWN}
-ON CONFLICT (service, slot) DO UPDATE SET fence = excluded.fence, run = excluded.run
-WHERE (stored.fence, stored.run) < (excluded.fence, excluded.run)""",
     b"load": f"""
 SELECT slot, NULL::json FROM {_OWN} WHERE fence IS DISTINCT FROM ({_STORED})
 UNION ALL
@@ -88,7 +70,6 @@ _BYTEA, _BIGINT, _TEXT, _JSON = 17, 20, 25, 114
 _pack_header = Struct(">5i").pack
 _pack_length = Struct(">i").pack
 _pack_bigint = Struct(">q").pack
-_BIGINT_LENGTH = _pack_length(8)
 
 
 def _array(oid: int, items: Sequence[bytes]) -> bytes:
@@ -98,9 +79,9 @@ def _array(oid: int, items: Sequence[bytes]) -> bytes:
 
 
 def _bigints(items: Iterable[int]) -> bytes:
-    """Return an array of numbers, whose elements all have the same length."""
+    """Return an array of numbers. It is faster than `_array`, since they all have one length."""
     packed = list(map(_pack_bigint, items))
-    return _BIGINT_LENGTH.join([_pack_header(1, 0, _BIGINT, len(packed), 1), *packed])
+    return _pack_length(8).join([_pack_header(1, 0, _BIGINT, len(packed), 1), *packed])
 
 
 def _numbers(result: PGresult) -> list[int]:
@@ -129,6 +110,11 @@ def _checked[**Arguments](
 
 
 class _Postgresql(Connection):
+    session = (_SESSION,)
+    types = 'text COLLATE "C"', "bytea", "json"
+    # One query is one transaction. Without the lock, simultaneous ones fail despite IF NOT EXISTS.
+    create = f"SELECT pg_advisory_xact_lock({int.from_bytes(b'libevrpc')}); {Connection.create}"
+
     def __init__(self, url: str, service: str, run: int) -> None:
         self._own = service.encode(), _pack_bigint(run)
         self._prepared: set[bytes] = set()
@@ -138,46 +124,21 @@ class _Postgresql(Connection):
             raise DatabaseError(
                 "it has an unknown option, or a % that is not written %25"
             ) from None
-        try:
-            self._driver = psycopg.connect(autocommit=True, **options)  # type: ignore[arg-type]
-        except (psycopg.Error, ValueError) as exc:
-            raise DatabaseError(" ".join(str(exc).split())) from None
+        self._driver = psycopg.connect(autocommit=True, **options)  # type: ignore[arg-type]
         self._libpq = self._driver.pgconn
-        self.twin = socket.socket(fileno=socket.dup(self._libpq.socket))
-        self.twin.setblocking(False)  # as libpq's socket always is
-        try:
-            if self._libpq.parameter_status(b"server_encoding") not in (b"UTF8", b"SQL_ASCII"):
-                raise DatabaseError("its encoding must be UTF8")
-            self.query(_SESSION)
-        except DatabaseError:
+        super().__init__(Literal(service).as_string(self._driver), run, self._libpq.socket)
+        if self._libpq.parameter_status(b"server_encoding") not in (b"UTF8", b"SQL_ASCII"):
             self.close()
-            raise
+            raise DatabaseError("its encoding must be UTF8")
 
-    def query(self, statement: str) -> list[list[str]]:
+    def query(self, statement: str) -> list[list[bytes | None]]:
         result = _checked(self._libpq.exec_, statement.encode())
-        return [
-            [(result.get_value(row, column) or b"").decode() for column in range(result.nfields)]
-            for row in range(result.ntuples)
-        ]
-
-    def create(self, store_id: str) -> None:
-        self.query(_CREATE.format(store_id))
-
-    def highest_fence(self) -> int:
-        return _numbers(self._execute(b"highest", self._own[0]))[0]
-
-    def raise_fences(self, fences: Sequence[tuple[int, int]]) -> None:
-        self._execute(b"raise", *self._own, *map(_bigints, zip(*fences, strict=True)))
+        columns = range(result.nfields)
+        return [[result.get_value(row, each) for each in columns] for row in range(result.ntuples)]
 
     def load(self, fences: Fences, keys: Sequence[Key]) -> Loaded:
-        result = self._execute(
-            b"load",
-            *self._own,
-            _bigints(fences),
-            _bigints(fences.values()),
-            _array(_TEXT, [name.encode() for name, _ in keys]),
-            _array(_BYTEA, [key for _, key in keys]),
-        )
+        names = _array(_TEXT, [name.encode() for name, _ in keys])
+        result = self._execute(b"load", fences, names, _array(_BYTEA, [key for _, key in keys]))
         lost, values = set(), {}
         for row, number in enumerate(_numbers(result)):
             if number >= 0:
@@ -188,31 +149,28 @@ class _Postgresql(Connection):
 
     def commit(self, fences: Fences, rows: Sequence[Row]) -> set[int]:
         slots, names, keys, values = zip(*rows, strict=True)
-        written = set(slots)
-        checked = [*sorted(written), *fences.keys() - written]
+        written = {slot: fences[slot] for slot in sorted(slots)}
         result = self._execute(
             b"commit",
-            *self._own,
-            _bigints(checked),
-            _bigints(map(fences.__getitem__, checked)),
+            {**written, **fences},
             _pack_bigint(len(written)),
             _bigints(slots),
             _array(_TEXT, list(map(str.encode, names))),
             _array(_BYTEA, keys),
             _array(_JSON, values),
         )
-        return set(_numbers(result)) if result.ntuples else set()
+        return set(_numbers(result))
 
     def close(self) -> None:
         self._driver.close()
         super().close()
 
-    def _execute(self, name: bytes, *parameters: bytes) -> PGresult:
+    def _execute(self, name: bytes, fences: Fences, *further: bytes) -> PGresult:
         if name not in self._prepared:
             _checked(self._libpq.prepare, name, _STATEMENTS[name].encode())
             self._prepared.add(name)
-        binary = [1] * len(parameters)
-        return _checked(self._libpq.exec_prepared, name, parameters, binary, 1)
+        parameters = *self._own, _bigints(fences), _bigints(fences.values()), *further
+        return _checked(self._libpq.exec_prepared, name, parameters, [1] * len(parameters), 1)
 
 
 connect = _Postgresql

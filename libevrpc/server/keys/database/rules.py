@@ -1,4 +1,4 @@
-"""`Database`: connects, raises fences and sets refused rows apart, alike for each system."""
+"""`Database` and `Connection`: the steps and the SQL that are alike for each system."""
 
 import os
 import secrets
@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from contextlib import suppress
 from importlib import import_module
+from typing import Any
 
 from libevrpc.clock import monotonic_s, unix_us
 from libevrpc.config.database_url import parse_database
@@ -21,6 +22,15 @@ WAIT_S = 15
 """Longest wait for a connection or a lock."""
 _IDLE_S = 0.001
 """After a shorter pause, the connection is taken to be open: to look would release the GIL."""
+_TABLES = (
+    """libevrpc_fences (
+    service {0}, slot INTEGER, fence BIGINT NOT NULL, run BIGINT NOT NULL,
+    PRIMARY KEY (service, slot))""",
+    """libevrpc_values (
+    service {0}, name {0}, "key" {1}, value {2} NOT NULL,
+    PRIMARY KEY (service, name, "key"))""",
+    "libevrpc_store (version INTEGER PRIMARY KEY, id {0} NOT NULL)",
+)
 
 type Fences = Mapping[int, int]
 """The fence of each slot."""
@@ -46,27 +56,31 @@ class Connection(ABC):
     Every statement commits by itself, so that a frozen client keeps no lock.
 
     Attributes:
+        session: the statements that set up a new connection.
+        types: the column types of a name, a key and JSON. The first two compare bytes.
+        create: makes the table `{}` if it is missing, even while others do so too.
+        if_higher: ends an INSERT of fences, so that it replaces only a lower pair.
+        service: the name of the service, as an expression of SQL.
         twin: a non-blocking duplicate of the driver's socket. Other threads may shut it down,
             since the driver cannot close it and so free its number for another socket.
     """
 
-    twin: socket.socket
+    session: Sequence[str]
+    types: tuple[str, str, str]
+    create = "CREATE TABLE IF NOT EXISTS {}"
+    if_higher = """
+    ON CONFLICT (service, slot) DO UPDATE SET fence = excluded.fence, run = excluded.run
+    WHERE (libevrpc_fences.fence, libevrpc_fences.run) < (excluded.fence, excluded.run)"""
+
+    def __init__(self, service: str, run: int, descriptor: int | None = None) -> None:
+        self.service, self.run = service, run
+        if descriptor is not None:
+            self.twin = socket.socket(fileno=socket.dup(descriptor))
+            self.twin.setblocking(False)  # The driver's socket shares this mode, and has it too.
 
     @abstractmethod
-    def query(self, statement: str) -> Sequence[Sequence[int | str | bytes]]:
-        """Run a statement without parameters, and return its rows."""
-
-    @abstractmethod
-    def create(self, store_id: str) -> None:
-        """Make the missing tables, and last the row of `libevrpc_store`; others may do so too."""
-
-    @abstractmethod
-    def highest_fence(self) -> int:
-        """See `Database.highest_fence`."""
-
-    @abstractmethod
-    def raise_fences(self, fences: Sequence[tuple[int, int]]) -> None:
-        """Store these fences and our run where the stored pair is lower, in the given order."""
+    def query(self, statement: str) -> Sequence[Any]:
+        """Run a statement without parameters, and return its rows, with bytes for texts."""
 
     @abstractmethod
     def load(self, fences: Fences, keys: Sequence[Key]) -> Loaded:
@@ -75,6 +89,20 @@ class Connection(ABC):
     @abstractmethod
     def commit(self, fences: Fences, rows: Sequence[Row]) -> set[int]:
         """Write those of one or more rows whose slot is ours, and return the lost slots."""
+
+    def lost(self, fences: Fences) -> set[int]:
+        """Return the slots whose stored pair is not ours, by a query of its own."""
+        stored = self.query(
+            f"SELECT slot, fence FROM libevrpc_fences WHERE service = {self.service}"
+            f" AND run = {self.run} AND slot IN ({','.join(map(str, fences)) or 'NULL'})"
+        )
+        return {slot for slot, _ in fences.items() - stored}
+
+    def raise_fences(self, fences: Sequence[tuple[int, int]]) -> None:
+        """Store these fences and our run where the stored pair is lower, in the given order."""
+        rows = ",".join(f"({self.service}, {self.run}, {slot}, {fence})" for slot, fence in fences)
+        insert = "INSERT INTO libevrpc_fences (service, run, slot, fence)"
+        self.query(f"{insert} VALUES {rows} {self.if_higher}")
 
     def interrupt(self) -> None:
         """Make the running statement fail. Any thread."""
@@ -120,12 +148,12 @@ class Database:
 
     def highest_fence(self) -> int:
         """Return the highest stored fence of the service; 0 if it has none."""
-        return self._use({}, lambda connection: connection.highest_fence())
+        select = "SELECT coalesce(max(fence), 0) FROM libevrpc_fences WHERE service = "
+        return int(self._use({}, lambda own: own.query(select + own.service))[0][0])
 
     def load(self, fences: Fences, keys: Sequence[Key]) -> Loaded:
         """Return the slots whose stored fence is not ours, and the JSON of the rows that exist."""
-        lost, values = self._use(fences, lambda connection: connection.load(fences, keys))
-        return self._forget(lost), values
+        return self._use(fences, lambda own: own.load(fences, keys))
 
     def commit(self, fences: Fences, rows: Sequence[Row]) -> tuple[set[int], dict[int, str]]:
         """Write rows, and check the fences of their slots and of the slots that were only read.
@@ -137,16 +165,7 @@ class Database:
             The lost slots, and for the index of each refused row the reason.
         """
         refused: dict[int, str] = {}
-
-        def write(connection: Connection) -> set[int]:
-            if rows:
-                try:
-                    return connection.commit(fences, rows)
-                except RefusedError as exc:
-                    _write_halves(connection, fences, rows, 0, str(exc), refused)
-            return connection.load(fences, ())[0]
-
-        return self._forget(self._use(fences, write)), refused
+        return self._use(fences, lambda own: _write(own, fences, rows, 0, refused)), refused
 
     def interrupt(self) -> None:
         """Make a hanging attempt to connect, or a hanging statement, fail soon. Any thread."""
@@ -182,12 +201,6 @@ class Database:
         self._used_s = monotonic_s()
         return result
 
-    def _forget(self, lost: set[int]) -> set[int]:
-        """Have the lost slots raised again at their next use, and return them."""
-        for slot in lost:
-            del self._raised[slot]
-        return lost
-
     def _reconnect(self) -> Connection:
         """Connect in another thread, since nothing can interrupt a driver's look-up of a name."""
         self.close()
@@ -207,55 +220,57 @@ class Database:
         connection = None
         try:
             connection = self._connect(run)
+            for statement in connection.session:
+                connection.query(statement)
             # This fails if nobody waits any more.
             future.set_result((connection, _checked_id(connection, self.id)))
         except Exception as exc:  # noqa: BLE001 - the waiting thread raises it
             if connection is not None:
                 connection.close()
             with suppress(InvalidStateError):
-                future.set_exception(exc)
+                future.set_exception(DatabaseError(" ".join(str(exc).split())))
 
 
 def _checked_id(connection: Connection, known_id: str) -> str:
     """Return the id of the database, which must be `known_id`; without one, make missing tables."""
     select = "SELECT version, id FROM libevrpc_store ORDER BY version DESC"
-    found: Sequence[Sequence[int | str | bytes]] = ()
+    found: Sequence[Any] = ()
     try:
         found = connection.query(select)
     except DatabaseError:
         if known_id:
             raise
     if not found and not known_id:  # Even CREATE TABLE IF NOT EXISTS needs the right to create.
-        connection.create(secrets.token_hex(16))
+        for table in _TABLES:
+            connection.query(connection.create.format(table.format(*connection.types)))
+        with suppress(RefusedError):  # Another server was first.
+            row = f"{FORMAT_VERSION}, '{secrets.token_hex(16)}'"
+            connection.query(f"INSERT INTO libevrpc_store VALUES ({row})")
         found = connection.query(select)
-    if not found or known_id not in ("", found[0][1]):
+    if not found or known_id not in ("", found[0][1].decode()):
         raise DatabaseError(f"the database is no longer the one with the id {known_id}")
     if (version := int(found[0][0])) != FORMAT_VERSION:
         raise DatabaseError(
             f"its tables have the format {version}, and this version of libevrpc knows only"
             f" {FORMAT_VERSION}; upgrade libevrpc"
         )
-    return str(found[0][1])
+    return str(found[0][1], "ascii")
 
 
-def _write_halves(
-    connection: Connection,
-    fences: Fences,
-    rows: Sequence[Row],
-    first: int,
-    reason: str,
-    refused: dict[int, str],
-) -> None:
-    """Write what the database accepts of refused `rows`, whose first has the index `first`."""
-    if len(rows) == 1:
-        refused[first] = reason
-        return
-    half = len(rows) // 2
-    for start, part in (first, rows[:half]), (first + half, rows[half:]):
-        try:
-            connection.commit({row[0]: fences[row[0]] for row in part}, part)
-        except RefusedError as exc:
-            _write_halves(connection, fences, part, start, str(exc), refused)
+def _write(
+    connection: Connection, fences: Fences, rows: Sequence[Row], first: int, refused: dict[int, str]
+) -> set[int]:
+    """Do `Database.commit` for rows from the index `first` on; halve them if they are refused."""
+    try:
+        if rows:
+            return connection.commit(fences, rows)
+    except RefusedError as exc:
+        if half := len(rows) // 2:
+            for start, part in (first, rows[:half]), (first + half, rows[half:]):
+                _write(connection, {row[0]: fences[row[0]] for row in part}, part, start, refused)
+        else:
+            refused[first] = str(exc)
+    return connection.load(fences, ())[0]
 
 
 def open_database(url: str, service: str, served: Callable[[], Sequence[int]]) -> Database:
