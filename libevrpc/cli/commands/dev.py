@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _LOOPBACK = "127.0.0.1"
 _DATABASE = "libevrpc-dev.db"
-"""The file in the current folder that a service with stored values makes, if it has no other."""
+"""The file in the current folder that a service with stored values makes, without `--database`."""
 _DRAIN_S = 0.2
 """Instead of `drain_s`, unless a flag sets that: an open stream would hold up each restart."""
 _RESTART_EXIT_S = 0.8
@@ -82,8 +82,9 @@ def run(given: argparse.Namespace) -> ExitStatus:
             log.write(OWN_LABEL, text)
         has_docs = settings.monitor_pages
         environment = _environment(target, folder, settings.token_file) | _for_debuggers(settings)
-        if database := "" if settings.database else os.path.abspath(_DATABASE):
-            environment[f"{PREFIX}SERVER_DATABASE"] = f'"{database}"'
+        # Only the flag counts: the services would take a real database's keys from their owners.
+        database = settings.database if given.database else os.path.abspath(_DATABASE)
+        environment[f"{PREFIX}SERVER_DATABASE"] = f'"{database}"'
         launch = Launch(
             _flags_of(given, host, target),
             environment,
@@ -101,7 +102,6 @@ def run(given: argparse.Namespace) -> ExitStatus:
             servers=len(services) * settings.processes,
             restart_s=settings.drain_s + _RESTART_EXIT_S,
             announce=partial(_announce, center.address),
-            database=database,
         ).run(signals)
     return ExitStatus.OK
 

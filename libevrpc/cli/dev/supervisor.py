@@ -32,7 +32,6 @@ class Supervisor:
         servers: how many will register with the center.
         restart_s: how long a service may take to stop for a restart.
         announce: prints the command's first lines.
-        database: the SQLite file that the command has supplied, if any.
     """
 
     def __init__(
@@ -44,7 +43,6 @@ class Supervisor:
         servers: int,
         restart_s: float,
         announce: Callable[[], object],
-        database: str = "",
     ) -> None:
         self._center = center
         self._services = services
@@ -52,7 +50,6 @@ class Supervisor:
         self._servers = servers
         self._restart_s = restart_s
         self._announce: Callable[[], object] | None = announce
-        self._unnamed_database = database
         self._has_restarted = False
         self._started_s = monotonic_s()
         self._listening_since_s = math.inf
@@ -75,7 +72,6 @@ class Supervisor:
                 # Ctrl-C reaches the services too.
                 if (status := each.take_status()) is not None and not signals.received:
                     self._on_end(each, status)
-            self._name_database_if_used()
             if self._announce is not None:
                 self._announce_if_ready(self._announce)
             began_s = monotonic_s()
@@ -93,12 +89,6 @@ class Supervisor:
         text = f"{service.label} has ended with status {status}; waiting for a change of its files"
         self._log.write(OWN_LABEL, text)
         self._log.release()
-
-    def _name_database_if_used(self) -> None:
-        # SQLite keeps its write-ahead log while a connection is open (sqlite.org/wal.html).
-        if (path := self._unnamed_database) and os.path.exists(f"{path}-wal"):
-            self._log.write(OWN_LABEL, f"stored values are kept in {visible(path)}")
-            self._unnamed_database = ""
 
     def _announce_if_ready(self, announce: Callable[[], object]) -> None:
         now_s = monotonic_s()
