@@ -86,10 +86,11 @@ class _Unknown:
         before, now = self.objects, {id(each): each for each, _ in owners.values()}
         added = {type(now[each]) for each in now.keys() - before.keys() - self.fields.keys()}
         for each in (self.fields.keys() & before.keys()) - now.keys():
-            if (kind := type(before[each])) in added:  # The new object may be a copy, or not.
+            # Nothing tells an unrelated new object from a changed copy, not even its position.
+            if (kind := type(before[each])) in added:
                 raise _RefusedError(
                     f"replacing {with_article(kind.__name__)} would drop fields that only its row"
-                    " has; change it in place, deploy newer code, or use `upgrade`"
+                    " has; change it in place, or remove it and add an unrelated one in two holds"
                 )
         for each, plain in owners.values():
             if id(each) in self.fields:

@@ -479,6 +479,16 @@ def test_a_removed_object_takes_its_unknown_fields_along():
     assert stored.write(value, unknown) == b'[{"name":"a","new":1}]'
 
 
+def test_a_bounded_history_with_unknown_fields_moves_on_in_two_holds():
+    stored = StoredType(list[Tag])
+    value, unknown = stored.read(b'[{"name":"a","new":1},{"name":"b","new":2}]', True)
+    assert "in two holds" in refusal(list[Tag], [value[1], Tag("c")], unknown)
+    value.append(Tag("c"))
+    stored.write(value, unknown)
+    del value[0]
+    assert stored.write(value, unknown) == b'[{"name":"b","new":2},{"name":"c"}]'
+
+
 def test_an_object_with_unknown_fields_cannot_move_to_another_value():
     lines, unknown = StoredType(list[Line]).read(b'[{"new":1}]', True)
     assert "from another stored value" in refusal(Cart, Cart(lines))
