@@ -261,6 +261,7 @@ def judge(
         "calls_without_centers": findings.without_centers,
         "epoch": epoch,
         "calls_by_key": by_key.calls,
+        "repeated_by_key": by_key.repeated,
         "failed_by_key": by_key.failed,
         "wrong_counts": by_key.wrong,
     }

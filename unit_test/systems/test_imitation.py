@@ -50,7 +50,7 @@ def test_the_demo_fails_no_call(tmp_path):
     printed = imitated("tools/demo.py", "--plain", LIBEVRPC_TEST_IMITATED=str(log))
     result = json.loads(printed.splitlines()[-1])
     assert (result["failed"], result["failed_by_key"], result["wrong_counts"]) == (0, 0, 0)
-    assert printed.count("restart counter") == 3
+    assert (printed.count("restart counter"), printed.count("SIGKILL counter")) == (3, 1)
     for program in ("-m center", "server.py", "load.py", "counter.py"):
         assert program in log.read_text()
 

@@ -8,15 +8,17 @@ from queue import SimpleQueue
 from typing import Any
 
 import pytest
+from demo.counter import Counter
 from demo.counting import USERS, Counting, Tally
 from demo.observer import Counts, Findings, Observer, judge
 
-from libevrpc import RpcError, RpcServer, StatusCode
+from libevrpc import RpcError, RpcServer, StatusCode, testing
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.gen import center_pb2
 from libevrpc.server.services.services import service_base
-from unit_test.support.rpc import wait_until
+from unit_test.support.databases import run_sql
+from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -141,6 +143,7 @@ def test_a_successful_run_has_no_failure() -> None:
         "calls_without_centers": 9000,
         "epoch": 4,
         "calls_by_key": 5000,
+        "repeated_by_key": 0,
         "failed_by_key": 0,
         "wrong_counts": 0,
     }
@@ -172,25 +175,58 @@ def test_a_missing_result_is_a_failure(
     assert said in complaints[0]
 
 
-def test_counting_notices_each_failed_call_and_each_wrong_count(tmp_path: Path) -> None:
-    counts, calls, tally = [0] * USERS, [0] * USERS, Tally()
+@pytest.fixture
+def counter(tmp_path: Path) -> Iterator[Counter]:
+    """Give a proxy of a counter that stores in counts.db."""
+    with testing.serve(Counter(), database=str(tmp_path / "counts.db")) as served:
+        yield served.client.proxy(Counter, timeout_s=WAIT_S)
 
-    def add(user: int) -> int:
+
+@pytest.mark.live
+def test_counting_notices_each_failed_call_and_each_wrong_count(
+    counter: Counter, tmp_path: Path
+) -> None:
+    calls, tally, database = [0] * USERS, Tally(), tmp_path / "counts.db"
+
+    def add(user: int, call_id: int) -> int:
         calls[user] += 1
-        if (user, calls[user]) == (1, 2):
+        if (user, call_id) == (1, 2):
             raise RpcError(StatusCode.UNAVAILABLE, "no owner")
-        counts[user] += {(2, 2): 0, (3, 2): 2}.get((user, calls[user]), 1)
-        return counts[user]
+        if (user, call_id) == (3, 2):
+            counter.add(user, -1)
+        return counter.add(user, 1 if (user, call_id) == (2, 2) else call_id)
 
     with Counting(add, tally) as counting:
         counting.await_every_user()
-    assert (tally.calls, tally.failed, tally.wrong) == (sum(calls), 1, 2)
-    counts[4] = 0
-    for user in range(1, USERS):
-        (tmp_path / str(user)).write_text(str(counts[user]))
-    counting.check_saved(tmp_path)
+    assert (tally.calls, tally.repeated, tally.failed, tally.wrong) == (sum(calls), 0, 1, 2)
+    run_sql(
+        str(database),
+        "DELETE FROM libevrpc_values WHERE CAST(key AS TEXT) = '0'",
+        """UPDATE libevrpc_values SET value = '{"calls": 0}' WHERE CAST(key AS TEXT) = '4'""",
+    )
+    counting.check_stored(database)
     assert tally.wrong == 4
-    words = "saved nothing", "no owner", "from 1 to 1", "from 1 to 3", "saved 0"
+    words = "has nothing", "no owner", "from 1 to 1", "from 1 to 3", "has 0"
     for user, (problem, word) in enumerate(zip(sorted(tally.problems), words, strict=True)):
         assert problem.startswith(f"user {user}: ")
         assert word in problem
+
+
+@pytest.mark.live
+def test_a_call_that_a_kill_interrupts_counts_once(counter: Counter, tmp_path: Path) -> None:
+    tally = Tally()
+    # The first ends before its commit, the second after it, and no kill explains the third.
+    faults = {1: StatusCode.UNAVAILABLE, 2: StatusCode.UNAVAILABLE, 3: StatusCode.INTERNAL}
+
+    def add(user: int, call_id: int) -> int:
+        if call_id == 2 and (code := faults.pop(user, None)):
+            if user == 2:
+                counter.add(user, call_id)
+            raise RpcError(code, "the connection has ended")
+        return counter.add(user, call_id)
+
+    counting = Counting(add, tally)
+    with counting.repeating(), counting:
+        counting.await_every_user()
+    counting.check_stored(tmp_path / "counts.db")
+    assert (tally.repeated, tally.failed, tally.wrong) == (2, 1, 0)
