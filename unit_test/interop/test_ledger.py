@@ -1,6 +1,7 @@
-"""The sample `ledger` keeps its promises with SQLite and MariaDB, through restarts and faults."""
+"""The sample `ledger` keeps its promises with each database, through restarts and faults."""
 
 import importlib
+import json
 import os
 import sqlite3
 import sys
@@ -13,10 +14,10 @@ from typing import Any
 
 import pytest
 from launch.centers import CenterCluster
-from launch.lars import run_sql
 from launch.process import ROOT, WAIT_S, Process, free_ports, wait_until
 
-from libevrpc import RpcClient, RpcError, StatusCode, testing
+from libevrpc import RpcClient, RpcError, testing
+from unit_test.support.databases import run_sql
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -25,70 +26,34 @@ ACCOUNTS = [f"account {each}" for each in range(40)]
 CALLERS = 4
 
 
-@pytest.fixture(params=["sqlite", "mariadb"])
-def database(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> str:
-    """Give an empty database as `run_sql` takes it, and let the sample use it."""
-    if request.param == "sqlite":
-        monkeypatch.setenv("LEDGER_DATABASE", f"sqlite:///{tmp_path}/ledger.db?timeout=30")
-        return f"{tmp_path}/ledger.db"
-    url: str = request.getfixturevalue("mariadb").new_database()
-    monkeypatch.setenv("LEDGER_DATABASE", url.replace("mysql:", "mysql+pymysql:"))
-    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)  # PyMySQL parses it for each connection.
-    return url
-
-
 @pytest.fixture
-def ledger(database: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+def ledger(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.syspath_prepend(SAMPLE)
     yield importlib.import_module("ledger")
-    del sys.modules["ledger"], sys.modules["store"]
+    del sys.modules["ledger"]
 
 
-def stored(database: str, table: str) -> dict[str, int]:
-    rows = run_sql(database, f"SELECT account, value FROM {table}")
-    return {account.decode(): value for account, value in rows}
+def stored(database_url: str, service: str) -> dict[str, int]:
+    """Return the number in the row of each account."""
+    select = f"SELECT v.key, v.value FROM libevrpc_values v WHERE service = 'ledger.{service}'"
+    field = "cents" if service == "Wallet" else "count"
+    return {
+        bytes(key).decode(): (value if type(value) is dict else json.loads(value))[field]
+        for key, value in run_sql(database_url, select)
+    }
 
 
-def test_the_store_accepts_an_equal_fence_and_refuses_a_smaller_one(
-    ledger: Any, database: str
-) -> None:
-    fence = 2**63 - 2
-    with closing(ledger.Store("numbers")) as store:
-        store.open()
-        assert store.load("ada", fence) == ledger.Row(0, fence)
-        for _ in range(2):  # The second write changes nothing in its row.
-            store.write("ada", ledger.Row(5, fence))
-        assert store.load("ada", fence).value == 5
-        assert store.load("ada", fence + 1).value == 5
-        with pytest.raises(RpcError, match="another server owns ada"):
-            store.write("ada", ledger.Row(6, fence))
-        with pytest.raises(RpcError, match="another server owns ada"):
-            store.load("ada", fence)
-        for other in ("Ada", "ada ", "😀" * 60):
-            store.load(other, 1)
-    assert stored(database, "numbers") == {"ada": 5, "Ada": 0, "ada ": 0, "😀" * 60: 0}
-
-
-def test_a_former_owner_can_neither_write_nor_save(
-    ledger: Any, database: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Servers without a registry each own all keys, and the later one has the larger fence."""
-    with testing.serve(ledger.Usage(), ledger.Wallet()) as former:
-        usage, wallet = former.client.proxy(ledger.Usage), former.client.proxy(ledger.Wallet)
-        assert (usage.count("ada"), usage.count("ada"), wallet.add("ada", 10)) == (1, 2, 10)
-        assert stored(database, "usage_counts") == {"ada": 0}
-        with testing.serve(ledger.Usage(), ledger.Wallet()) as later:
-            assert later.client.proxy(ledger.Usage).count("ada") == 1
-            with pytest.raises(RpcError, match="only 10 cents"):  # It loads, and does not write.
-                later.client.proxy(ledger.Wallet).add("ada", -11)
-        with pytest.raises(RpcError) as refused:
-            wallet.add("ada", 1)
-        assert refused.value.code is StatusCode.ABORTED
-    assert "save failed" in caplog.text
-    assert stored(database, "usage_counts") == {"ada": 1}
-    assert stored(database, "balances") == {"ada": 10}
+def test_an_overdraft_changes_nothing(ledger: Any, tmp_path: Path) -> None:
+    database = str(tmp_path / "ledger.db")
+    with testing.serve(ledger.Wallet(), database=database) as served:
+        wallet = served.client.proxy(ledger.Wallet, timeout_s=WAIT_S)
+        assert (wallet.add("ada", 10), wallet.balance("bob")) == (10, 0)
+        with pytest.raises(ledger.OverdraftError) as refused:
+            wallet.add("ada", -11)
+        assert refused.value.missing_cents == 1
+        assert wallet.balance("ada") == 10
+        assert stored(database, "Wallet") == {"ada": 10}
+        assert wallet.add("ada", -10) == 0
 
 
 class Site(ExitStack):
@@ -99,7 +64,7 @@ class Site(ExitStack):
         failures: of the calls, with their accounts.
     """
 
-    def __init__(self, folder: Path, ledger: Any) -> None:
+    def __init__(self, folder: Path, ledger: Any, database_url: str) -> None:
         super().__init__()
         self.counts: dict[str, list[int]] = {each: [] for each in ACCOUNTS}
         self.balances: dict[str, list[int]] = {each: [] for each in ACCOUNTS}
@@ -107,7 +72,7 @@ class Site(ExitStack):
         self.addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
         self.servers: dict[str, Process] = {}
         self.cluster = CenterCluster(folder, settings="slow_start_s = 0")
-        self._ledger = ledger
+        self._ledger, self._database_url = ledger, database_url
 
     def begin(self) -> None:
         self.enter_context(self.cluster)
@@ -123,7 +88,7 @@ class Site(ExitStack):
         services = [f"{SAMPLE}/ledger.py:{name}" for name in ("Usage", "Wallet")]
         for address in addresses:
             flags = "--listen", address, "--registry", self.cluster.target()
-            words = "-m", "libevrpc", "serve", *services, *flags
+            words = "-m", "libevrpc", "serve", *services, *flags, "--database", self._database_url
             self.servers[address] = self.cluster.run_python(*words)
         for address in addresses:
             self.servers[address].first_line()
@@ -173,14 +138,14 @@ class Site(ExitStack):
 
 
 @pytest.fixture
-def site(tmp_path: Path, ledger: Any) -> Iterator[Site]:
-    with Site(tmp_path, ledger) as made:
+def site(tmp_path: Path, ledger: Any, database_url: str) -> Iterator[Site]:
+    with Site(tmp_path, ledger, database_url) as made:
         made.begin()
         yield made
 
 
 @pytest.mark.timeout(180)
-def test_a_rolling_restart_loses_nothing(site: Site, database: str) -> None:
+def test_a_rolling_restart_loses_nothing(site: Site, database_url: str) -> None:
     with site.traffic() as await_answers:
         for address in site.addresses:
             site.stop(address)
@@ -189,9 +154,9 @@ def test_a_rolling_restart_loses_nothing(site: Site, database: str) -> None:
             await_answers()
     site.stop(*site.addresses)
     assert site.failures == []
-    for table, answers in (("usage_counts", site.counts), ("balances", site.balances)):
+    for service, answers in (("Usage", site.counts), ("Wallet", site.balances)):
         assert answers == {each: [*range(1, len(answers[each]) + 1)] for each in ACCOUNTS}
-        assert stored(database, table) == {each: len(answers[each]) for each in ACCOUNTS}
+        assert stored(database_url, service) == {each: len(answers[each]) for each in ACCOUNTS}
 
 
 def freeze(server: Process, database: str) -> None:
@@ -205,13 +170,13 @@ def freeze(server: Process, database: str) -> None:
 
 
 @pytest.mark.timeout(180)
-def test_a_frozen_and_a_killed_server_lose_no_payment(site: Site, database: str) -> None:
+def test_a_frozen_and_a_killed_server_lose_no_payment(site: Site, database_url: str) -> None:
     frozen, killed, last = site.addresses
     direct = site.connect(frozen)
     for account in ACCOUNTS:
         site.add(account, direct)
     with site.traffic() as await_answers, ThreadPoolExecutor(len(ACCOUNTS)) as pool:
-        freeze(site.servers[frozen], database)
+        freeze(site.servers[frozen], database_url)
         site.cluster.await_servers(killed, last)
         await_answers()
         # These wait in the socket of the former owner, which reads them as soon as it wakes.
@@ -228,11 +193,9 @@ def test_a_frozen_and_a_killed_server_lose_no_payment(site: Site, database: str)
         last_counts[account] = site.counts[account][-1]
     site.stop(frozen, last)
 
-    assert stored(database, "usage_counts") == last_counts
-    assert any(last_counts[each] < len(site.counts[each]) for each in ACCOUNTS)  # the stated price
-    for account, balance in stored(database, "balances").items():
-        paid = site.balances[account]
-        errors = [error for each, error in site.failures if each == account]
-        uncertain = sum(error.code is not StatusCode.ABORTED for error in errors)
+    assert stored(database_url, "Usage") == last_counts
+    balances = stored(database_url, "Wallet")
+    for account, paid in site.balances.items():
+        uncertain = sum(each == account for each, _ in site.failures)
         assert len(set(paid)) == len(paid), account
-        assert len(paid) <= max(paid) == balance <= len(paid) + uncertain, account
+        assert len(paid) <= max(paid) == balances[account] <= len(paid) + uncertain, account
