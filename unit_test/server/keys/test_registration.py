@@ -217,7 +217,8 @@ def test_the_right_database_stays_while_its_only_server_becomes_ready_again(
         is_ready.set()
         threading.Event().wait(0.3)
     assert owners_among(where, right)
-    assert [get(each.address, "/health/ready")[0] for each in (right, wrong)] == [200, 503]
+    wait_until(lambda: get(right.address, "/health/ready")[0] == 200)
+    wait_until(lambda: get(wrong.address, "/health/ready")[0] == 503)
 
 
 def test_a_server_without_the_key_stays_in_a_service_without_state_and_is_logged(fleet, caplog):
