@@ -4,13 +4,13 @@ import atexit
 import contextlib
 import functools
 import logging
-import os
 import signal
 import sys
 import threading
 from typing import Any
 
 from libevrpc.errors import RpcError, StatusCode
+from libevrpc.server.processes.forks import exit_now
 from libevrpc.server.state import PublicServer
 from libevrpc.system import system
 
@@ -58,22 +58,22 @@ def _replace_handlers(old: Any, new: Any) -> None:
 
 
 def _on_signal(number: int, _: object) -> None:
-    """Stop the servers, and then let the signal kill the process as it would have."""
+    """Stop the servers, and then end the process as the signal would have."""
     if all(each.wait(0.0) for each in list(losses)):
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
     else:
-        _stop_all(number)
+        _stop_all(128 + number)  # the status by which shells report a signal
 
 
-def _stop_all(then_signal: int = 0) -> threading.Thread:
+def _stop_all(exit_status: int = 0) -> threading.Thread:
     """Stop the servers on a new thread: the main one may run the asyncio loop or hold a lock."""
 
     def stop() -> None:
         for server in reversed(list(losses)):
             server.stop()
-        if then_signal:
-            os.kill(os.getpid(), then_signal)
+        if exit_status:  # A repeated signal could miss a main thread that is going to sleep.
+            exit_now(exit_status)
 
     thread = threading.Thread(target=stop, name="libevrpc-stop", daemon=True)
     thread.start()  # Python refuses new threads only after the exit functions (`Py_FinalizeEx`).

@@ -39,7 +39,7 @@ async def save_async(user, notes):
 class Notes:
     def __init__(self):
         used = save_async if os.environ["SAVE"] == "async" else save
-        self._notes = libevrpc.PerKey(lambda user, fence: [], used)
+        self._notes = libevrpc.PerKey(lambda user, fence: [], used, save_within_s=3600)
 
     def add(self, user: str, note: str) -> None:
         with self._notes.hold(user) as notes:
@@ -183,11 +183,11 @@ def test_an_async_save_whose_loop_has_ended_is_a_loss(program):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["SIGHUP", "SIGTERM"])
 @pytest.mark.parametrize("code", [SLEEPS, ON_A_LOOP % 60], ids=["thread", "loop"])
-def test_a_signal_kills_a_program_only_after_its_saves(program, tmp_path, code, name):
+def test_a_signal_ends_a_program_only_after_its_saves(program, tmp_path, code, name):
     process = program(code, "async")
     assert process.stdout.readline() == "ready\n"
     process.send_signal(signal.Signals[name])
-    assert end_of(process)[0] == -signal.Signals[name]
+    assert end_of(process)[0] == 128 + signal.Signals[name]
     assert (tmp_path / "ada").read_text() == "bolts"
 
 
@@ -234,6 +234,13 @@ def test_a_parent_ends_with_the_loss_of_a_child(launch, fleet, method, save, sta
     assert ("values in process" in errors) == bool(status)
 
 
+@posix
+@pytest.mark.slow
+def test_a_signal_kills_as_usual_once_another_thread_has_stopped_the_server(program):
+    code = "server = started(); threading.Thread(target=server.stop).start(); server.wait()"
+    assert end_of(program(f"{code}; signal.raise_signal(15)"))[0] == -signal.SIGTERM
+
+
 def refuse(user, value):
     raise ConnectionError("the database is down")
 
@@ -241,7 +248,7 @@ def refuse(user, value):
 @libevrpc.service(key="user")
 class Unsaved:
     def __init__(self):
-        self._values = PerKey(lambda user, fence: [], refuse)
+        self._values = PerKey(lambda user, fence: [], refuse, save_within_s=3600)
 
     def touch(self, user: str) -> None:
         with self._values.hold(user) as value:
