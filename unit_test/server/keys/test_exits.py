@@ -68,7 +68,8 @@ async def main():
     async with new_server() as server:
         await asyncio.to_thread(add, server)
         print("ready", flush=True)
-        await asyncio.sleep(%d)
+        for _ in range(%d):
+            await asyncio.sleep(0.1)
 asyncio.run(main())
 """
 RUN_ASYNC = """
@@ -85,7 +86,8 @@ ADDED_LATER = """
 server.add_object(Notes())
 add(server)
 """
-SLEEPS = "started(); print('ready', flush=True); time.sleep(60)"
+SLEEPS = "started(); print('ready', flush=True); [time.sleep(0.1) for _ in range(600)]"
+"""Python handles a signal that arrives just before a sleep only after it, so these are short."""
 
 
 @pytest.fixture
@@ -182,7 +184,7 @@ def test_an_async_save_whose_loop_has_ended_is_a_loss(program):
 @posix
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["SIGHUP", "SIGTERM"])
-@pytest.mark.parametrize("code", [SLEEPS, ON_A_LOOP % 60], ids=["thread", "loop"])
+@pytest.mark.parametrize("code", [SLEEPS, ON_A_LOOP % 600], ids=["thread", "loop"])
 def test_a_signal_ends_a_program_only_after_its_saves(program, tmp_path, code, name):
     process = program(code, "async")
     assert process.stdout.readline() == "ready\n"
