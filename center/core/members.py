@@ -1,6 +1,7 @@
 """The registered servers, and which of them are alive: judged by the leader from their reports."""
 
 import math
+import re
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -18,6 +19,7 @@ from libevrpc.cluster.clustermap import (
     ServerEntry,
     ServerState,
 )
+from libevrpc.cluster.reporting import SERIAL
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import is_canonical_ipv4, parse_endpoint
 from libevrpc.observe.oneline import one_line
@@ -53,6 +55,7 @@ LOAD_BAND = 0.1
 LOADS_PER_MAP = 200
 """Most rows of one map that are renewed for their loads, so that its patch stays small."""
 _REFUSES = "its port refuses connections"
+_SERIAL = re.compile(f"{SERIAL}([0-9]{{1,18}})")
 
 
 def error_in(report: Report) -> str:
@@ -89,6 +92,16 @@ def digest_of(report: Report) -> int:
 def is_other_session(ended: str, session: str) -> bool:
     """Return whether the session `ended` is known to be another one than `session`."""
     return bool(ended and session) and ended != session
+
+
+def is_older(report: Report, other: Report) -> bool:
+    """Return whether one process has changed its registration between `report` and `other`."""
+    return report.session == other.session and _serial_of(report) < _serial_of(other)
+
+
+def _serial_of(report: Report) -> int:
+    found = _SERIAL.fullmatch(report.tags[-1]) if report.tags else None
+    return int(found[1]) if found else 0
 
 
 @lru_cache(maxsize=NAMES_SHARED_MAX)
@@ -177,7 +190,7 @@ class Members:
         self._all_silent_s = -math.inf  # when no server was reporting, on the clock of the members
         self._irregular = 0
         self._gaps_s: list[float] = []
-        self._ended: dict[str, tuple[str, float]] = {}
+        self._ended: dict[str, tuple[str, float, float]] = {}  # session, until when, least serial
         self._last_departure: Departure | None = None  # of the only server: the map keeps it
         self._full = Throttle(timing.round_s)
         self.log: list[Action] = []
@@ -209,12 +222,23 @@ class Members:
             suspect_s = now_s if entry.state is ServerState.SUSPECT else None
             self._members[entry.address] = Member(report, entry.load, reported_s, suspect_s, True)
 
+    def is_overtaken(self, report: Report, now_s: float) -> bool:
+        """Return whether the goodbye or a newer report of its process has arrived before."""
+        session, until_s, serial = self._ended.get(report.address, ("", -math.inf, 0))
+        if now_s < until_s and report.session == session and _serial_of(report) < serial:
+            return True
+        known = self._members.get(report.address)
+        return (
+            known is not None
+            and report.tags != known.report.tags
+            and is_older(report, known.report)
+        )
+
     def report(self, report: Report, now_s: float) -> bool:
         """Take a report; the first one of a server registers it."""
-        address = report.address
-        ended = self._ended.get(address)
-        if ended is not None and now_s < ended[1] and report.session == ended[0]:
+        if self.is_overtaken(report, now_s):
             return False
+        address = report.address
         known = self._members.get(address)
         if known is None:
             return self._register(report, now_s)
@@ -269,8 +293,10 @@ class Members:
         self._irregular, self._gaps_s = 0, []
         return taken
 
-    def _remove(self, address: str) -> None:
-        del self._members[address]
+    def _remove(self, address: str, now_s: float) -> None:
+        report = self._members.pop(address).report
+        if serial := _serial_of(report):
+            self._remember_end(address, report.session, serial, now_s)
         self._changed[address] = None
 
     def _register(self, report: Report, now_s: float) -> bool:
@@ -295,16 +321,16 @@ class Members:
         known = self._members.get(address)
         if known is None or not _ends(departure, known):
             return False
-        if departure.goodbye:
-            self._remember_end(address, departure.session or known.report.session, now_s)
-        elif len(self._members) == 1:
+        if not departure.goodbye and len(self._members) == 1:
             self._last_departure = departure
             if known.suspect_s is None:
                 self._log_loss(known, "suspected", _REFUSES)
             return self._suspect(address, now_s)
+        self._remove(address, now_s)
+        if departure.goodbye:
+            self._remember_end(address, departure.session or known.report.session, math.inf, now_s)
         elif known.suspect_s is None:
             self._log_loss(known, "removed", _REFUSES)
-        self._remove(address)
         return True
 
     def _log_loss(self, member: Member, fate: str, reason: str) -> None:
@@ -314,11 +340,11 @@ class Members:
         text = f"server lost and {fate} address={report.address} services={services}: {reason}"
         self.log.append(Log(LogLevel.WARNING, text))
 
-    def _remember_end(self, address: str, session: str, now_s: float) -> None:
-        """Ignore late reports of a session that said goodbye."""
+    def _remember_end(self, address: str, session: str, serial: float, now_s: float) -> None:
+        """Ignore late reports of a removed session, if their serial is below `serial`."""
         if session:
             self._ended.pop(address, None)
-            self._ended[address] = (session, now_s + self._timing.expire_s)
+            self._ended[address] = (session, now_s + self._timing.expire_s, serial)
             if len(self._ended) > ENDED_MAX:
                 del self._ended[next(iter(self._ended))]
 
@@ -368,7 +394,7 @@ class Members:
                 not may_return and clock_s - member.suspect_s >= timing.suspect_s
             ):
                 self._log_loss(member, "removed", reason)
-                self._remove(address)
+                self._remove(address, now_s + grace_s)
                 changed = True
         return changed, actions
 

@@ -8,7 +8,14 @@ from typing import Protocol
 
 from center.core.events import Event, ServerConnectionClosed, ServerGoodbye, ServerReport
 from center.core.map_state import MapState
-from center.core.members import LOAD_MAX, NAMES_SHARED_MAX, SERVERS_MAX, error_in, is_other_session
+from center.core.members import (
+    LOAD_MAX,
+    NAMES_SHARED_MAX,
+    SERVERS_MAX,
+    error_in,
+    is_older,
+    is_other_session,
+)
 from center.core.messages import Report
 from center.monitoring.figures import Figures
 from center.serving.access import Access, services_of
@@ -194,6 +201,8 @@ class Reports:
         access.check_report(caller, report)
         if row is not None:
             access.check_replacement(caller, row)
+        if (known := self._known.get(report.address)) and is_older(report, known.report):
+            return known  # In the queues to the leader, it would take the place of the newer one.
         self._submit(ServerReport(report))
         address, peer = report.address, caller.peer
         made = _Registration(report, peer, _shared(caller.identities), now_s, access)

@@ -596,5 +596,9 @@ def _check_event(world: World, host: CenterHost, event: Event) -> None:
 
 
 def _check_report(world: World, host: CenterHost, report: Report) -> None:
+    assert host.node is not None
+    leader = host.node._role.leader_state  # noqa: SLF001 - the checkers know nothing of serials
+    if world.scenario.keyed and leader and leader.members.is_overtaken(report, host.local_s()):
+        return  # It is no sign of life.
     for check in world.checkers.server_reported:
         check(report.address, report.session, host.epoch, world.now_s)

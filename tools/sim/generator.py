@@ -611,9 +611,13 @@ def draw_keyed_scenario(seed: int) -> Scenario:
 
     faults: list[Fault] = [ServerLeave(*timed(2.0)) for _ in range(rng.choice((0, 1, 3)))]
     for spell in Spell:
-        if spell is not Spell.FROZEN:
+        if spell not in (Spell.FROZEN, Spell.LATE_REPORTS):
             span_max_s = rng.choice((0.3, 2.0, 6.0))
             faults += [ServerSpell(*timed(span_max_s), spell) for _ in range(rng.choice((0, 1, 3)))]
+    if seed % 5 == 4:  # not by chance, which would change the faults of the recorded seeds
+        faults += [
+            ServerSpell(READY_S, n + 1, safety_s, Spell.LATE_REPORTS) for n in range(servers)
+        ]
     kind = rng.random()
     if kind < PLANNED_SHARE:
         return replace(scenario, clocks=skewed, faults=_by_time(faults))

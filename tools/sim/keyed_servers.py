@@ -1,6 +1,7 @@
 """A simulated server whose service has a declared key, driven by the production `Owner`."""
 
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -23,6 +24,7 @@ DRAIN_S = 2.0
 LEADER_WAIT_S = 3.0
 """A stopping server waits this long for the leader to take its slots."""
 LATE_MAP_S = 1.5
+LATE_REPORT_S = 2.0
 RETRY_S = 0.1
 
 
@@ -146,6 +148,13 @@ class KeyedServer(ServerHost):
             request.services.remove(SERVICE)
         else:
             request.tags.append(claim.tag(SERVICE))
+        assert self.reporter is not None
+        self.reporter.add_serial(request)
+        if self._is(Spell.LATE_REPORTS):
+            center = self.rng.choice(self.reporter.centers.addresses)
+            # A center clears the names of the request that it takes.
+            send = partial(self.access.call, self.name, center, "report", deepcopy(request))
+            self._after(self.rng.uniform(0, LATE_REPORT_S), send, lambda *answer: None)
         return request
 
     def _poll(self, ended: int = 0) -> None:

@@ -34,6 +34,7 @@ from center.store import Journal
 from libevrpc.cluster import ownership, part_patch
 from libevrpc.cluster.mapcache import MapAnswer, MapCache
 from libevrpc.cluster.ownership import Owner
+from libevrpc.cluster.reporting import Reporter
 from libevrpc.gen.center_pb2 import GoodbyeRequest
 from sim import cluster
 from sim.cluster import Operator
@@ -763,6 +764,11 @@ def goodbye_first(before):
         before(self)
 
     return leave
+
+
+@planted(14, "K5", "a late report replaces a newer one", Reporter, "add_serial")
+def reports_without_serials(before):
+    return lambda self, report: None
 
 
 @planted(38, "K1", "a server ignores its joining stamp", Owner, "_follows")

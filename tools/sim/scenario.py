@@ -352,6 +352,7 @@ class Spell(Enum):
     FAILING_SAVES = "its saves fail"
     LATE_MAPS = "it gets each map late, and so skips others"
     NEW_ADDRESS = "a process that starts takes another port"
+    LATE_REPORTS = "a copy of each report reaches some center seconds later"
 
 
 @dataclass(frozen=True, slots=True)

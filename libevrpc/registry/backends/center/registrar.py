@@ -12,6 +12,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.cluster.centers import CenterList, Failed, Note, PersistRecord
 from libevrpc.cluster.clustermap import NAMES_BYTES_MAX, tags_with_limit
 from libevrpc.cluster.reporting import (
+    SERIAL,
     AskPlaces,
     GoodbyeDone,
     Registered,
@@ -269,6 +270,7 @@ class CenterRegistrar(CenterThread):
             unfinished=load.unfinished,
             digest=load.digest,
         )
+        self._reporter.add_serial(request)
         for owner in announced.owners:
             request.slot_loads[owner.name] = owner.loads().encode(len(announced.owners))
         if (usage := load.usage) is not None:
@@ -292,8 +294,8 @@ class CenterRegistrar(CenterThread):
         )
 
     def _room_beside(self, names: Sequence[str]) -> int:
-        """Return how many bytes of further names a report can have."""
-        return NAMES_BYTES_MAX - len("".join((self._session, *names)).encode())
+        """Return how many bytes of further names a report can have, beside its serial."""
+        return NAMES_BYTES_MAX - len("".join((self._session, f"{SERIAL}{2**32}", *names)).encode())
 
 
 def _withheld(services: Sequence[str], room: int) -> tuple[str, ...]:
