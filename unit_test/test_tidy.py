@@ -50,6 +50,7 @@ STRUCT_USERS: dict[str, str] = {
     "libevrpc/cluster/": "the map travels as columns",
     "libevrpc/encoding/": "gob has floats",
     "libevrpc/protocols/": "wire formats live here",
+    "libevrpc/server/keys/database/postgresql.py": "arrays travel in its binary format",
     "libevrpc/system/": "socket options are structures of C",
     "center/core/": "wire formats live here",
     "center/record_format.py": "the record's envelope on disk",
@@ -88,6 +89,8 @@ FOREIGN = {
     "pytest": "it loads the plugin",
     "kazoo": "extra zk",
     "sqlalchemy": "extra sql",
+    "psycopg": "extra postgresql",
+    "pymysql": "extra mysql",
     "google_crc32c": "extra crc",
     "cramjam": "extra snappy",
 }

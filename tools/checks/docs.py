@@ -57,7 +57,7 @@ MONITORS = (
     "libevrpc/server/monitoring/monitor.py",
     "libevrpc/server/monitoring/statistics.py",
     "libevrpc/server/keys/monitoring.py",
-    "libevrpc/server/keys/values.py",
+    "libevrpc/server/keys/slots.py",
     "libevrpc/net/expiry.py",
 )
 """The files that name the metrics, without their prefix."""

@@ -599,32 +599,17 @@ class ServerCall(CallCore):
                 hook(message)
         return message
 
-    def next_message(self) -> bytes | None:
-        """Wait for a request of the stream; return None after the last one."""
-        assert self.stream is not None
-        self.end_turn()
-        return self.stream.receive()
+    def commits_before(self, what: str) -> list[Commit]:
+        """Return what a message or a deferred reply that the handler sends must wait for.
 
-    def send_message(self, message: object) -> None:
-        """Send a response of the stream, once all that the call has seen is committed."""
-        assert self.stream is not None
-        data = self._encode_message(message)
-        for commit in list(self.commits.values()) if self.commits else ():
-            commit.wait(self.scope)
-        self.stream.send(data)
+        Raises:
+            UsageError: see `check_not_changing`.
+        """
+        check_not_changing(what)
+        return [each for each in list((self.commits or {}).values()) if not each.has_succeeded]
 
-    async def send_message_async(self, message: object) -> None:
-        """See `send_message`."""
-        assert self.stream is not None
-        data = self._encode_message(message)
-        for commit in list(self.commits.values()) if self.commits else ():
-            await commit.wait_async(self.scope)
-        await self.stream.send_async(data)
-
-    def _encode_message(self, message: object) -> bytes:
+    def encode_message(self, message: object) -> bytes:
         """Show a response of the stream to the interceptors, and encode it."""
-        if self.visit is not None:
-            check_not_changing(self, "a message")
         controller = self.controller
         if controller is not None and controller._aborted_:  # the handler has caught the exception
             raise controller.failure or self.cancel_error()
@@ -641,7 +626,6 @@ class ServerCall(CallCore):
         except RpcError as error:
             self.log_unsendable(error)
             raise
-        self.end_turn()
         return data
 
     # -- outcomes -----------------------------------------------------------------------
@@ -726,7 +710,8 @@ class ServerCall(CallCore):
         escapes, label = self.owner.escapes, self.entry.label
         sent = exc if in_reply else self.entry.sent_for(exc)
         if isinstance(sent, RpcError):
-            if sent._reason_ or self._has_lost_caller():
+            has_lost_caller = self.cancelled and not self.missed_deadline  # as have its own calls
+            if sent._reason_ or has_lost_caller:
                 return sent  # It has been logged, or nobody gets it.
             if in_reply and self.request.oneway:  # It needs no result, so nothing is logged.
                 return RpcError.from_errno(Errno.BAD_RESPONSE, "the result cannot be sent")
@@ -745,10 +730,6 @@ class ServerCall(CallCore):
         error.text = (controller.details() if controller else "") or error.text
         return error
 
-    def _has_lost_caller(self) -> bool:
-        """Return True if it was cancelled before its deadline, and so were its own calls."""
-        return self.cancelled and not self.missed_deadline
-
     @property
     def origin(self) -> str:
         """The `RpcError.origin` for its caller."""
@@ -758,7 +739,10 @@ class ServerCall(CallCore):
         self, result: object, error: RpcError | None, controller: ServerController
     ) -> bool:
         """Send or hold a deferred result or error; return False if it is late. Thread-safe."""
-        check_not_changing(self, "a deferred reply")
+        if (sender := running_call()) is not None:  # Another call may tell of its own change.
+            for commit in sender.commits_before("a deferred reply"):
+                if sender is not self:
+                    self.commits = {**(self.commits or {}), commit: commit}
         if self._holds_reply and not self.ended:
             with self.owner.lock:
                 is_first, self._is_answered = not self._is_answered, True

@@ -11,6 +11,7 @@ from typing import Any
 
 from libevrpc.call.scope import CallScope
 from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.net.eventloop import running_asyncio_loop
 
 CHANGING: ContextVar[Any] = ContextVar("libevrpc_changing", default=None)
 """The innermost exclusive hold of this thread or task whose change is committed after its block."""
@@ -47,6 +48,11 @@ class Commit:
         """Whether it has succeeded or failed."""
         return self._waiting is None
 
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether nothing has to wait for it or fail with it."""
+        return self._waiting is None and self.failure is None
+
     def call_when_over(self, wake: Callable[[], object]) -> None:
         """Call a function that does not block, perhaps at once and perhaps under the lock."""
         with self._lock:
@@ -57,6 +63,8 @@ class Commit:
 
     def wait(self, scope: CallScope) -> None:
         """Block until it is over or the call is cancelled; raise RpcError if it has failed."""
+        if running_asyncio_loop() is not None:
+            raise UsageError("send() would block the asyncio loop for a commit: await send_async()")
         woken = threading.Event()
         with self._waking(scope, woken.set):
             woken.wait()
@@ -88,9 +96,8 @@ class Commit:
             raise RpcError(*self.failure)
 
 
-def check_not_changing(call: object, what: str) -> None:
-    """Raise UsageError if the caller is within a hold of `call` that `CHANGING` stands for."""
-    hold = CHANGING.get()
-    if hold is not None and hold.is_open and hold.call is call:
+def check_not_changing(what: str) -> None:
+    """Raise UsageError within the block of a hold that `CHANGING` stands for."""
+    if (hold := CHANGING.get()) is not None and hold.is_open:
         text = f"{what} within an exclusive hold would leave before the change is stored"
         raise UsageError(f"{text}: move it behind the block")

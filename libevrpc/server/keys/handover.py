@@ -25,9 +25,9 @@ LOOK_S = 0.005
 SAVE_PATIENCE_S = 5.0
 """A stop gives a save this long even after `drain_s`, since it may only begin then."""
 
-BACKLOG_MAX = 2 * SAVES_MAX
-"""No further slot is closed while so many saves wait for a thread. A call for a closed slot waits
-for them, and all saves of a server together can take longer than its time-out."""
+BACKLOG_MAX = 3 * SAVES_MAX
+"""No further slot is closed while so many saves are not done. A call for a closed slot waits for
+them, and all saves of a server together can take longer than its time-out."""
 
 CALL_PATIENCE_S = 0.5
 """A slot that has waited so long for its saves serves its waiting calls again, since a save may be
@@ -64,7 +64,7 @@ class Handover:
     Attributes:
         drain_s: the setting, which a stop replaces by its own.
         give_up_s: when a stop abandons the values that are held or cannot be saved. Those that only
-            wait for a thread are still saved, as long as the saves make progress.
+            wait for a thread are still saved, as long as some saves succeed.
         moved_s: when slots were last given up or released.
     """
 
@@ -82,6 +82,7 @@ class Handover:
         self._open: deque[_Slot] = deque()  # served until their turn
         self._closed: dict[int, _Slot] = {}
         self._opened_again: deque[_Slot] = deque()  # the oldest first
+        self._backlog = 0.0  # the cost of the saves that the closed slots wait for
         self._on_change = on_change
         self._slots = slots
         self._unfinished = unfinished
@@ -128,7 +129,7 @@ class Handover:
                     n for n, each in self._closed.items() if now_s >= each.since_s + self.drain_s
                 }
                 calls = self._cut_off({each for each in late if slots.visits[each]})
-                hopeless = []
+                hopeless, self._backlog = [], 0.0
                 for each in [
                     each for each in self._closed.values() if not slots.visits[each.number]
                 ]:
@@ -144,12 +145,16 @@ class Handover:
 
     # -- closing and opening ------------------------------------------------------------
 
+    def _have_saves_stalled(self, now_s: float) -> bool:
+        """Return whether a stop has waited long enough for any save to succeed."""
+        since_s = self._slots.trying_since_s
+        return bool(since_s) and now_s >= max(since_s, self.give_up_s) + SAVE_PATIENCE_S
+
     def _count_due(self, now_s: float) -> int:
-        """Return how many open slots have their turn now. All have, if a stop's saves hang."""
-        backlog = self._slots.saves.backlog
-        if backlog and now_s >= max(self.give_up_s, self._slots.save_began_s + SAVE_PATIENCE_S):
+        """Return how many of the open slots have their turn now."""
+        if self._have_saves_stalled(now_s):
             return len(self._open)
-        room = float(BACKLOG_MAX - backlog)
+        room = BACKLOG_MAX - self._backlog
         for count, slot in enumerate(self._open):
             if room <= 0:
                 return count
@@ -205,8 +210,10 @@ class Handover:
             if entry not in entry.values.changed and is_used:
                 is_hopeless = is_late
             elif entry.saving:
-                since_s = entry.save_began_s or max(self._slots.save_began_s, slot.since_s)
-                is_hopeless = is_final and now_s >= since_s + SAVE_PATIENCE_S
+                if entry.save_began_s:
+                    is_hopeless = is_final and now_s >= entry.save_began_s + SAVE_PATIENCE_S
+                else:
+                    is_hopeless = self._have_saves_stalled(now_s)
             elif entry.failed_s > slot.since_s:
                 is_hopeless, has_failed = is_final, not is_final
             else:
@@ -214,6 +221,7 @@ class Handover:
                 is_over = now_s >= slot.since_s + self.drain_s + _LEAVE_S
                 is_hopeless = is_final and is_over and is_used and not entry.saving
             takes_long |= entry.saving or (entry in entry.values.changed and self.give_up_s == inf)
+            self._backlog += entry.saving * entry.values.save_cost
             if is_hopeless:
                 hopeless.append(entry)
         is_awaited = self._slots.closed[slot.number] and now_s >= slot.since_s + slot.patience_s

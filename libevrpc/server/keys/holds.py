@@ -32,7 +32,7 @@ class Hold[Value]:
     """
 
     __slots__ = (
-        "_error",
+        "_errors",
         "_wake",
         "call",
         "earlier",
@@ -50,6 +50,7 @@ class Hold[Value]:
     slots: Slots
     call: ServerCall
     earlier: Hold[Any] | None
+    _errors: list[BaseException]
     _wake: Callable[[], object]
 
     @accelerated
@@ -93,6 +94,8 @@ class Hold[Value]:
         entry = self.entry
         with self.slots.lock:
             self.earlier, self.call.turn = self.call.turn, self
+            if not (entry.is_kept or self.shared or has_failed):  # Its call is about to be ended.
+                raise RpcError(*DROPPED)
             if entry.values.tracks_changes and entry.is_kept and not self.shared:
                 entry.values.note_change(entry)
 
@@ -110,7 +113,8 @@ class Hold[Value]:
 
     def wake(self, error: BaseException | None) -> None:
         """See `Holder`."""
-        self._error = error
+        if error is not None:
+            self._errors.append(error)
         self._wake()
 
     def _take_if_free(self, blocks: bool) -> bool:
@@ -125,6 +129,8 @@ class Hold[Value]:
             raise UsageError(f"hold({self.key!r:.100}): the key of this call is {key!r:.100}")
         if blocks and call.entry.is_async and call.thread == get_ident():
             raise UsageError("`with hold()` would block the asyncio loop: write `async with`")
+        if hasattr(self, "entry"):  # The release of its last block would end the next one.
+            raise UsageError("each `with` needs a hold() of its own")
         if (turn := call.turn) is not None:
             turn.release()
         self.call = call
@@ -144,7 +150,7 @@ class Hold[Value]:
         """Queue for the value while the block waits for `wake`; then hold it, or raise."""
         call, slots = self.call, self.slots
         self._wake = wake
-        self._error = None
+        self._errors = errors = []
         with slots.lock:
             if call.visit is None:
                 raise _error_without_visit(call)
@@ -159,15 +165,15 @@ class Hold[Value]:
         call.scope.on_cancel(self.wake, sends=False)
         try:
             yield
-            if self._error is not None:
-                raise self._error.with_traceback(self.entry.trace)
+            if errors:
+                raise errors.pop(0).with_traceback(self.entry.trace)
         except BaseException:
             with slots.lock:
                 values.leave(self.entry, call)
             raise
         finally:
             call.scope.forget(self.wake)
-            self._error = None  # Its traceback refers to this object.
+            errors.clear()  # Their tracebacks refer to this object.
 
 
 class CommittedHold[Value](Hold[Value]):
@@ -260,8 +266,9 @@ class StoredHold[Value](CommittedHold[Value]):
                 if entry.value is decoded and entry.loads == self.loads:
                     if data is None:
                         entry.value = None
-                    elif is_changed:
+                    elif is_changed or not (entry.needs_row or self.shared):
                         entry.data = decoded.data = data
+                        entry.needs_row = is_changed = True
                 self._keep_turn(is_changed)
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any
 
+from libevrpc.balancing.tags import OWN_STATE
 from libevrpc.call.keys import DeclaredKey
 from libevrpc.clock import monotonic_s
 from libevrpc.config.derived import tls_mode
@@ -19,7 +20,7 @@ from libevrpc.server.keys.handover import LOOK_S, SAVE_PATIENCE_S
 from libevrpc.server.keys.monitoring import key_metrics, key_tables
 from libevrpc.server.keys.per_key import PerKey, states_of
 from libevrpc.server.keys.service import KeyedService, unowned_text
-from libevrpc.server.keys.slots import OWN_STATE, KeyCount
+from libevrpc.server.keys.slots import KeyCount
 from libevrpc.server.services.methods import MethodEntry
 from libevrpc.server.services.stateful import mark_stateful
 from libevrpc.server.waiting import InterruptibleEvent
@@ -82,7 +83,7 @@ class Keys:
     def count_unfinished(self, is_drained: bool) -> int:
         """Count the services with slots that should be elsewhere, and are not. Thread-safe."""
         return sum(
-            bool(each.handover.is_busy or (is_drained and each.owner and each.owner.served_count))
+            bool(each.is_handing_over or (is_drained and each.owner and each.owner.served_count))
             for each in self._services()
         )
 

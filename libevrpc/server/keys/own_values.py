@@ -1,6 +1,7 @@
 """`OwnValues`: values that the program's own functions load and save."""
 
 import threading
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -11,7 +12,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import StatusCode
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.observe.throttle import Throttle
-from libevrpc.server.keys.slots import KeyCount, Slots
+from libevrpc.server.keys.slots import SAVES_MAX, KeyCount, Slots
 from libevrpc.server.keys.values import Entry, Values
 
 log = get_logger(__name__)
@@ -56,6 +57,7 @@ class OwnValues(Values):
         self._save: Any = save
         self._closes = save is not None and within_s == inf
         self._cancel_s = {"load": CANCEL_S, "save": CANCEL_S}
+        self._due: OrderedDict[Entry, None] = OrderedDict()
         self._failures = Throttle()
 
     def begin_load(self, entry: Entry) -> None:
@@ -72,6 +74,23 @@ class OwnValues(Values):
             self._wait_for_turn(entry)
         return True
 
+    def save_changed(self) -> None:
+        """See `Values`."""
+        self._due.update(self.changed)
+        self._save_due()
+
+    def _save_due(self) -> None:
+        """Keep the threads busy with timely saves, but let those of a move wait only for a few."""
+        while self._due and self.slots.saves.backlog < SAVES_MAX:
+            entry, _ = self._due.popitem(last=False)
+            if entry in self.changed and not entry.failed_s:
+                self.save(entry)
+
+    def look(self, now_s: float) -> bool:
+        """See `Values`. The threads may have been busy with other values."""
+        self._save_due()
+        return super().look(now_s)
+
     def _wait_for_turn(self, entry: Entry) -> None:
         """Let the save follow the calls that wait for the value now."""
 
@@ -79,13 +98,16 @@ class OwnValues(Values):
             self.slots.loads.run(partial(self._run_save, entry, turn))
 
         turn = _SaveTurn(True, begin)
+        # A stream may wait for this save within a shared hold, and so keep the others waiting.
+        has_readers = any(each.shared for each in entry.waiters.values())
         entry.waiters[turn] = turn
+        entry.waiters.move_to_end(turn, last=not has_readers)
         self.admit(entry)
 
     # -- jobs: not under the lock -------------------------------------------------------
 
-    def _run(self, what: str, function: Any, entry: Entry, argument: object, for_s: float) -> Any:
-        for_s, began_s = max(for_s, self._cancel_s[what]), monotonic_s()
+    def _run(self, what: str, function: Any, entry: Entry, argument: object) -> Any:
+        for_s, began_s = self._cancel_s[what], monotonic_s()
         try:
             return self.slots.run(what, function, entry.key, argument, for_s=for_s)
         except TimeoutError:
@@ -95,18 +117,15 @@ class OwnValues(Values):
 
     def _run_load(self, entry: Entry) -> None:
         self.slots.discarded.clear()  # first, since the values may be large
-        with self.slots.lock:
-            if not entry.is_kept:
-                return
-            # A load is not cancelled before the deadline of the call that has begun it.
-            for_s = getattr(next(iter(entry.waiters), None), "deadline_s", 0.0) - monotonic_s()
+        if self.by_key.get(entry.key) is not entry:
+            return
         value, error = None, None
         try:
-            value = self._run("load", self._load, entry, max(entry.fence, 0), for_s)
+            value = self._run("load", self._load, entry, max(entry.fence, 0))
         except BaseException as exc:  # noqa: BLE001 - it is raised in the calls that wait
             error = exc
         with self.slots.lock:
-            if self._closes and error is None and self.by_key.get(entry.key) is entry:
+            if self._closes and entry.is_kept and error is None:
                 self.changed[entry] = None
             self.end_load(entry, value, error)
 
@@ -126,12 +145,12 @@ class OwnValues(Values):
 
     def _run_save(self, entry: Entry, turn: _SaveTurn) -> None:
         slots, failure = self.slots, None
-        entry.save_began_s = slots.save_began_s = monotonic_s()
+        entry.save_began_s = monotonic_s()
         while entry.is_kept and not slots.may_save():
             threading.Event().wait(_ASK_AGAIN_S)
         try:
             if entry.is_kept:
-                self._run("save", self._save, entry, entry.value, 0.0)
+                self._run("save", self._save, entry, entry.value)
         except BaseException:  # noqa: BLE001 - it is logged
             failure = _FAILED
             if count := self._failures.due(monotonic_s()):
@@ -149,9 +168,8 @@ class OwnValues(Values):
         if entry.commit is not None:
             entry.commit.end(failure)
             entry.commit = None
-        if self._closes and failure is None:
-            self._new_failures = 0
+        self.end_save(entry, failure)
+        if self._closes and failure is None and entry.is_kept:
             self.reset(entry)
-        else:
-            self.end_save(entry, failure)
         self.admit(entry)
+        self._save_due()

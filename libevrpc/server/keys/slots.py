@@ -19,9 +19,6 @@ log = get_logger(__name__)
 UNOWNED = -1
 """In place of a fence: calls run here, but no rule makes this server the only one for the key."""
 
-OWN_STATE = "own"
-"""See `Slots.state_id`."""
-
 LOADS_MAX, SAVES_MAX = 128, 16
 """Most loads and saves of a service at once. A call waits for each load, whereas a hand-over has
 thousands of saves, which must not take all connections of a database. A save for which calls wait
@@ -67,7 +64,7 @@ class Slots:
             `PerKey`, and empty if it shows none or may spill. It is set before the start.
         fence_min: the lowest fence that its database accepts at the start.
         may_save: returns False while a pause may have got this server removed.
-        save_began_s: when the last save has begun.
+        trying_since_s: when the first save after the last successful one was asked for, or 0.
         tick_s: how often `Values.look` is called.
         counts: of each `KeyCount`, since the start.
     """
@@ -95,7 +92,7 @@ class Slots:
         self.state_id = ""
         self.fence_min = 1
         self.may_save: Callable[[], bool] = lambda: True
-        self.save_began_s = 0.0
+        self.trying_since_s = 0.0
         self.tick_s = TICK_S
         self.counts = Counter[KeyCount]()
         self.loads = Jobs("libevrpc-load", LOADS_MAX)

@@ -50,7 +50,7 @@ class Store:
         try:
             slots.fence_min = self.database.highest_fence() + 1
         except DatabaseError as exc:
-            raise ConfigError(str(exc)) from None
+            raise ConfigError(f"database: {exc}") from None
         slots.state_id = self.database.id
         self.declared = declared
         self.is_busy = False
@@ -162,9 +162,11 @@ class Store:
                 if commit is not None:
                     commit.end(failure)
                 if entry.loads == loads:
-                    # After an unknown outcome, the row may differ even from an older value.
-                    entry.stored = data if failure is None else b""
-                    is_current = entry.data is data and entry.commit is None
+                    if row is not None:  # After a failure, the row may have any of its values.
+                        entry.stored = data if failure is None else b""
+                    is_current = entry.commit is None and (
+                        entry.data == entry.stored or not entry.needs_row
+                    )
                     entry.values.end_save(entry, failure, is_current)
             slots.counts[KeyCount.KEY_SAVES] += saved
             slots.counts[KeyCount.KEY_FAILED_SAVES] += len(rows) - saved
@@ -183,11 +185,11 @@ class Store:
             self._checks_all = False
             fences = {slot: next(iter(each)).fence for slot, each in self._slots.entries.items()}
         room = VALUE_BYTES_MAX
-        self._slots.save_began_s = now_s = monotonic_s()
+        now_s = monotonic_s()
         for _ in range(min(len(self._commits), _COMMITS_MAX)):
             entry = next(iter(self._commits))
             data, row = entry.data, None
-            if entry.saving and data is not None and data != entry.stored:
+            if entry.saving and entry.needs_row and data is not None and data != entry.stored:
                 if (room := room - len(data)) < 0:
                     break
                 row = len(rows)

@@ -66,7 +66,9 @@ class StoredValues(Values):
 
     def save_changed(self) -> None:
         """See `Values`. The check of the fences ends the answers of a former owner."""
-        super().save_changed()
+        for entry in self.changed:
+            if not entry.failed_s:
+                self.save(entry)
         self._store.check_fences()
 
     def look(self, now_s: float) -> bool:
@@ -88,7 +90,7 @@ class StoredValues(Values):
         try:
             value, unknown = self._kind.read(data or stored, data is None)
             decoded = Decoded(value, unknown, self._written(value, unknown))
-            stored = stored or self._new_data
+            needs_row = stored is not None or decoded.data != self._new_data
         except Exception as exc:
             exc.add_note(f"service={self.slots.name} key={entry.key!r:.200}")
             with self.slots.lock:
@@ -99,8 +101,8 @@ class StoredValues(Values):
             if entry.loads == loads and entry.value is None:
                 entry.value = decoded
                 if entry.data is None:
-                    entry.data, entry.stored = decoded.data, stored
-                    if decoded.data != stored:  # as with a new field whose default is random
+                    entry.data, entry.needs_row = decoded.data, needs_row
+                    if needs_row and decoded.data != stored:  # as with a default that is random
                         self.note_change(entry)
         return decoded
 

@@ -178,8 +178,11 @@ class StoredType:
                 pack(value)  # msgpack refuses an int beyond 64 bits
                 _compare(value, got := self._decode(_encode(value)))
                 return _encode(got)
-        except Exception:  # noqa: BLE001 - the steps below name the field
-            pass
+        except Exception:  # noqa: BLE001 - the careful way names the field
+            return self._write_carefully(value, unknown)
+        return self._write_carefully(value, unknown)
+
+    def _write_carefully(self, value: Any, unknown: object) -> bytes:
         try:
             owners: _Owners = {}
             plain = _plain(value, owners)

@@ -54,6 +54,7 @@ class Entry:
         failed_s: when its last save has failed; 0: it has not.
         commit: what a call that sees the value now has to wait for, if anything.
         data, stored: of a stored value: its newest JSON, and that of its row.
+        needs_row: False for a new stored value that was only read.
         is_kept: False once it is forgotten. A load or save that still runs then has no effect.
         trace: that of the error with which it was forgotten. Each `raise` would lengthen it.
     """
@@ -74,6 +75,7 @@ class Entry:
     commit: Commit | None = None
     data: bytes | None = None
     stored: bytes | None = None
+    needs_row: bool = False
     is_kept: bool = True
     trace: TracebackType | None = None
 
@@ -127,9 +129,7 @@ class Values:
 
     def save_changed(self) -> None:
         """Begin the saves that `save_within_s` calls for."""
-        for entry in self.changed:
-            if entry not in self._failed:
-                self.save(entry)
+        raise NotImplementedError
 
     # -- holding ------------------------------------------------------------------------
 
@@ -277,6 +277,8 @@ class Values:
         if not entry.saving:
             entry.save_began_s = 0.0
             entry.saving = self.begin_save(entry)
+            if entry.saving and not self.slots.trying_since_s:
+                self.slots.trying_since_s = monotonic_s()
 
     def stop_saving(self, entry: Entry) -> None:
         """Note that a value has no save anymore."""
@@ -289,6 +291,7 @@ class Values:
         self.stop_saving(entry)
         if failure is None:
             self._new_failures = 0
+            self.slots.trying_since_s = 0.0
             if entry.failed_s:
                 entry.failed_s = 0.0
                 del self._failed[entry]

@@ -113,7 +113,7 @@ KEYS = [
 def test_each_kind_of_key_finds_its_value_in_each_content_type():
     with testing.serve() as served:
         for number, (hint, path, given, key) in enumerate(KEYS):
-            kind = service_of(hint, path, name=f"Holder{number}")
+            kind = service_of(hint, path, name=f"Holder{number}", spill=True)
             served.server.add_object(service := kind())
             packed = served.client.proxy(kind)
             as_json = served.client.proxy(kind, content_type=ContentType.JSON)
@@ -129,7 +129,8 @@ def test_the_bytes_of_a_key_are_those_of_every_version():
 
 
 def test_a_value_that_is_no_key_is_refused_before_the_handler():
-    anything, mapping = service_of(Any), service_of(dict[str, Any], "given.user", name="Mapping")
+    anything = service_of(Any, spill=True)
+    mapping = service_of(dict[str, Any], "given.user", name="Mapping", spill=True)
     with testing.serve(anything(), mapping()) as served:
         for wrong in (None, True, 1.0, ["a"], {"a": 1}):
             with fails("INVALID_ARGUMENT", "given.*a key is a str"):

@@ -4,7 +4,6 @@ import threading
 
 import pytest
 
-import libevrpc
 from libevrpc.registry.backends.center.registrar import CenterRegistrar
 from unit_test.support.fleets import KEYS, Counter, Fleet, counting, fails, keys_of, owners_among
 from unit_test.support.rpc import WAIT_S, wait_until
@@ -128,17 +127,6 @@ def test_a_server_that_was_removed_drops_its_state_unsaved(tmp_path, store, monk
         silent.clear()
         owners_among(counter.where, first, second)
         assert (counter.add(key), counter.add(held)) == (2, 1)
-
-
-def test_a_server_that_does_not_declare_the_key_gets_no_slot_and_is_logged(fleet, store, caplog):
-    @libevrpc.service(name="Counter")
-    class Earlier:
-        def where(self, user: str) -> str:
-            return self.address
-
-    earlier, later = fleet.serve(Earlier()), fleet.serve(Counter(store))
-    wait_until(lambda: f"{earlier.address} does not declare its key" in caplog.text)
-    assert owners_among(fleet.client().proxy(Counter).where, later)
 
 
 def test_calls_that_wait_for_an_owner_are_limited(fleet, store, monkeypatch):

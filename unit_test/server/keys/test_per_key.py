@@ -7,6 +7,7 @@ import math
 import threading
 import traceback
 import weakref
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -288,11 +289,18 @@ def test_a_misused_hold_says_what_is_wrong_and_spoils_no_value(start):
     async def blocking():
         hold()
 
+    async def again():
+        held = tool.values.hold("ada")
+        for _ in range(2):
+            async with held:
+                pass
+
     tool = start()
     for name, step, words in (
         ("run", partial(twice, False), "holds its key already"),
         ("run", partial(twice, True), "holds its key already"),
         ("run", partial(hold, "bob"), "the key of this call is 'ada'"),
+        ("run_async", again, "of its own"),
         ("run_async", blocking, "async with"),
     ):
         tool.steps["run"] = step
@@ -542,6 +550,36 @@ def test_with_0_a_hold_that_fails_is_saved_and_not_undone(start):
         tool.client.call("Tool.run", "ada")
     assert tool.log[-1] == "save ada"
     assert tool.client.call("Tool.hold", "ada") == 2
+
+
+@virtual
+def test_with_0_a_stream_under_a_shared_hold_does_not_keep_its_own_save_waiting(world):
+    class Streaming(Tool):
+        async def follow(self, user: str) -> AsyncIterator[int]:
+            async with self.values.hold(user, shared=True) as value:
+                yield len(value)
+
+    with testing.serve(
+        tool := libevrpc.service(name="Tool", key="user")(Streaming)(within_s=0)
+    ) as served:
+        tool.client = served.client
+        first = begin(world, tool, "Tool.hold_async", "ada", "", 1)
+        stream = served.client.proxy(Streaming).follow("ada")
+        world.advance(0.01)
+        last = begin(world, tool, "Tool.hold_async", "ada")
+        assert (first.result(), list(stream), last.result()) == (1, [1], 2)
+
+
+@slow
+@virtual
+def test_a_stop_gives_up_when_all_saves_fail_slowly(world, start):
+    tool, users = start(), [*map(str, range(400))]
+    tool.steps = {f"save {user}": lambda: (pause(1)(), 1 / 0) for user in users}
+    for user in users:
+        tool.client.call("Tool.hold", user)
+    with world.takes(7, within_s=1.5):
+        tool.server.stop(1)
+    world.advance(2)
 
 
 # -- loads and saves that hang --------------------------------------------------------------

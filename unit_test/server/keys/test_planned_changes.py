@@ -1,6 +1,7 @@
 """A planned change fails no call and loses no count: the save ends before the next load begins."""
 
 import asyncio
+import collections
 import contextvars
 import itertools
 import queue
@@ -11,7 +12,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 import libevrpc
-from libevrpc import RpcError, UsageError
+from libevrpc import PerKey, RpcError, UsageError
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.server.keys import handover
 from unit_test.support.fleets import KEYS, Counter, counting, fails, keys_of, owners_among
@@ -281,6 +282,8 @@ def test_a_stop_abandons_only_the_key_that_is_held_after_drain_s(fleet, store, p
     assert pair.at_second.add(pair.key) == 1
     pair.first.release.set()
     changed.result()
+    with fails("DATA_LOSS"):
+        pair.first.server.stop()
     assert {pair.at_second.add(key) for key in pair.other_keys} == {2}
     [line] = [each for each in caplog.messages if "unsaved=1" in each]
     assert repr(pair.key) in line
@@ -317,7 +320,8 @@ def test_a_key_that_cannot_be_saved_is_abandoned_alone(fleet, store, caplog, mon
         pair.routed.add(key)
     store.before_save = spoil
     store.loaded.pop(pair.key)
-    pair.first.server.stop()
+    with fails("DATA_LOSS", "1 of its values"):
+        pair.first.server.stop()
     ended.set()
     store.before_save = bool
     assert store.counts == dict.fromkeys(pair.other_keys, 1)
@@ -600,3 +604,33 @@ def test_a_save_may_call_another_key_even_of_its_own_slot(fleet, store, pair, ca
     assert pair.at_second.read(pair.key) == 1 + len(own)
     assert "abandoned" not in caplog.text
     assert "save failed" not in caplog.text
+
+
+@slow
+def test_timely_saves_that_lag_behind_the_calls_do_not_hold_up_a_stop(fleet, pool):
+    class Lagging(Counter):
+        def __init__(self):
+            self._counts = PerKey(lambda key, fence: [saved[key]], save, save_within_s=0.05)
+
+    def save(key, value):
+        threading.Event().wait(0.1)
+        saved[key] = value[0]
+
+    def call_all():
+        for key in itertools.takewhile(lambda _: not ended.is_set(), itertools.cycle(keys)):
+            answers[key] = counter.add(key)
+
+    saved, answers, ended = collections.Counter(), {}, threading.Event()
+    keys = [f"key {each}" for each in range(300)]
+    first, second = fleet.serve(Lagging()), fleet.serve(Lagging())
+    counter = fleet.client().proxy(Counter)
+    owners_among(counter.where, first, second)
+    calling = pool.submit(call_all)
+    try:
+        wait_until(lambda: len(answers) == len(keys))
+        pool.submit(first.server.stop, 1).result(2 * WAIT_S)
+    finally:
+        ended.set()
+    calling.result()
+    second.server.stop()
+    assert saved == answers

@@ -178,9 +178,13 @@ def test_an_answered_change_is_in_its_row_and_survives_its_server(start, rows, m
     assert start().proxy.add("ada") == 3
 
 
-def test_a_read_of_an_unknown_key_adds_no_row(start, rows):
-    assert start().proxy.read("ada") == []
-    assert rows() == {}
+@pytest.mark.parametrize("within_s", [0, 1000])
+def test_only_an_exclusive_hold_adds_the_row_of_a_new_key(start, rows, within_s):
+    carts = start(Carts(save_within_s=within_s))
+    assert (carts.proxy.read("ada"), carts.proxy.read("bob")) == ([], [])
+    carts.proxy.run("bob")
+    carts.server.stop()
+    assert rows() == {"bob": {"items": []}}
 
 
 def test_a_random_default_is_stored_by_the_first_read(start):
@@ -255,6 +259,34 @@ def test_a_failed_commit_fails_the_current_holder_but_not_those_who_wait(start, 
         holder.result()
     assert (waiter.result(), asyncio_is_through.result()) == (1, 1)
     assert carts.proxy.read("ada") == ["waiter"]
+
+
+@on_sqlite
+def test_a_raw_stream_and_the_deferred_reply_of_another_call_wait_too(start, commits):
+    class Talking(Carts):
+        def park(self, user: str, controller) -> int:
+            parked.append(controller.defer().reply)
+
+        def talk(self, user: str, controller) -> None:
+            stream = controller.accept_stream(None)
+            for _ in stream:
+                count = self.add(user)
+                parked.pop()(count)
+                stream.send(b"%d" % count)
+
+    carts, parked = start(libevrpc.service(name="Carts", key="user")(Talking)()), []
+    carts.proxy.read("ada")
+    poll = carts.client.future("Carts.park", "ada")
+    wait_until(lambda: parked)
+    with carts.client.open_stream("Carts.talk", "ada") as stream:
+        commits.may_go.clear()
+        stream.send(b"")
+        wait_until(lambda: not parked)
+        with pytest.raises(TimeoutError):
+            stream.receive(0.05)
+        assert not poll.done()
+        commits.may_go.set()
+        assert (stream.receive(WAIT_S), poll.result(), carts.proxy.add("ada")) == (b"1", 1, 2)
 
 
 @on_sqlite
