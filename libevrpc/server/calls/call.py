@@ -516,8 +516,7 @@ class ServerCall(CallCore):
         for commit in list(self.commits.values()) if self.commits else ():
             if not (commit.is_over or self.ended):
                 self.run_over = bool(self.returned_s)
-                go_on = partial(self.owner.host.loop.post, partial(self.answer, outcome))
-                commit.call_when_over(go_on)
+                commit.call_when_over(partial(self.owner.host.due_replies.add, self, outcome))
                 return True
             if commit.failure is not None:
                 outcome = _sendable(RpcError(*commit.failure), {})

@@ -5,13 +5,14 @@ Durable Objects call this rule the output gate. `libevrpc/server/keys` makes and
 
 import contextlib
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
 
 from libevrpc.call.scope import CallScope
 from libevrpc.errors import RpcError, StatusCode, UsageError
-from libevrpc.net.eventloop import running_asyncio_loop
+from libevrpc.net.eventloop import EventLoop, running_asyncio_loop
 
 CHANGING: ContextVar[Any] = ContextVar("libevrpc_changing", default=None)
 """The innermost exclusive hold of this thread or task whose change is committed after its block."""
@@ -94,6 +95,35 @@ class Commit:
             raise reasons.pop()
         if self.failure is not None:
             raise RpcError(*self.failure)
+
+
+class DueReplies:
+    """Answers the calls of a pool thread whose commits are over, in as few sends as possible."""
+
+    def __init__(self, loop: EventLoop) -> None:
+        self._loop = loop
+        self._due: deque[tuple[Any, object]] = deque()
+        self._is_posted = False
+
+    def add(self, call: Any, outcome: object) -> None:
+        """Have `ServerCall.answer` called on the loop. Thread-safe."""
+        self._due.append((call, outcome))
+        if not self._is_posted:
+            self._is_posted = True
+            self._loop.post(self._answer)
+
+    def _answer(self) -> None:
+        self._is_posted = False  # first: a later call posts another job
+        due = [self._due.popleft() for _ in range(len(self._due))]
+        transports = {call.owner.owner.transport for call, _ in due} if len(due) > 1 else ()
+        for each in transports:
+            each.cork()
+        try:
+            for call, outcome in due:
+                call.answer(outcome)
+        finally:
+            for each in transports:
+                each.uncork()
 
 
 def check_not_changing(what: str) -> None:

@@ -202,7 +202,8 @@ class CommittedHold[Value](Hold[Value]):
             with self.slots.lock:
                 self._wait_for_commit(False)
         else:
-            self.is_open, self._outer = True, CHANGING.get()
+            outer = CHANGING.get()
+            self.is_open, self._outer = True, outer if outer and outer.is_open else None
             CHANGING.set(self)
         return value
 
@@ -218,7 +219,8 @@ class CommittedHold[Value](Hold[Value]):
         self.earlier, self.call.turn = self.call.turn, self
         if not self.shared:
             self.is_open = False
-            CHANGING.set(self._outer)
+            if self._outer is not None:
+                CHANGING.set(self._outer)
             self._wait_for_commit(is_changed)
 
     def _wait_for_commit(self, is_changed: bool) -> None:

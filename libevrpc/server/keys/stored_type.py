@@ -1,7 +1,8 @@
 """`StoredType`: turns a stored value into the JSON of its row and back.
 
 A row is read as an argument of a typed service is. It is written here, because a message may omit
-defaults, and may change a class, as from a tuple to a list. Each write is read back and compared.
+defaults, and may change a class, as from a tuple to a list. Each write is read back and compared,
+unless `exact_types.py` shows that this is needless.
 
 An *unknown field* is one that a row has and its class lacks, usually because newer code has added
 it. It belongs to the object that was read from that part of the row, wherever that object moves.
@@ -39,6 +40,7 @@ from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 from libevrpc.encoding.typed.untyped import write_untyped
 from libevrpc.encoding.typed.writing import Reading, Writing, pack, to_bytes
 from libevrpc.errors import UsageError, with_article
+from libevrpc.server.keys.exact_types import exact_check
 
 type _Owners = dict[int, tuple[Value, dict[str, Plain]]]
 """Each object that was written as a dict, with that dict, by the id of the dict."""
@@ -134,6 +136,7 @@ class StoredType:
             or any(each.omits_defaults for each in records)
             or any(each.name.startswith("_") for each in fields)
         )
+        self._is_exact = exact_check(kind) if self._is_direct else None
         try:
             self.write(first, None)
         except StoredValueError as exc:
@@ -174,6 +177,9 @@ class StoredType:
         """
         try:
             is_direct = self._is_direct and unknown is None
+            if is_direct and self._is_exact and not _HAVE_UNKNOWN and self._is_exact((value,)):
+                pack(value)  # as below
+                return _encode(value)
             if is_direct and (self._is_counter or self._form.are_ready([value])):
                 pack(value)  # msgpack refuses an int beyond 64 bits
                 _compare(value, got := self._decode(_encode(value)))
