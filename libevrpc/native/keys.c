@@ -87,6 +87,7 @@ PyObject *make_hold(PyObject *reference, PyObject *const *arguments, size_t coun
   SET(hold, per_key, per_key);
   SET(hold, key, arguments[1]);
   SET(hold, shared, Py_False);
+  SET(hold, is_used, Py_False);
   if (PyErr_Occurred()) Py_CLEAR(hold);
   return hold;
 }
@@ -103,7 +104,8 @@ static PyObject *plain_call(void) {
 }
 
 PyObject *enter_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
-  bool is_plain = count == 1 && !keywords && (PyObject *)Py_TYPE(arguments[0]) == CONSTANT("server.keys.holds", Hold);
+  bool is_plain = count == 1 && !keywords && (PyObject *)Py_TYPE(arguments[0]) == CONSTANT("server.keys.holds", Hold) &&
+                  !IS(arguments[0], is_used);
   PyObject *call = is_plain ? plain_call() : NULL;
   PyObject *visit = call ? Py_XNewRef(visit_of(call)) : NULL;
   PyObject *value = NULL;
@@ -114,6 +116,7 @@ PyObject *enter_hold(PyObject *reference, PyObject *const *arguments, size_t cou
     PyObject *entry = values ? PyDict_GetItemWithError(GET(values, by_key), key) : NULL;
     bool is_free = entry && !IS(entry, busy) && !PyDict_Size(GET(entry, holders)) && visit_of(call);
     if (is_free && !PyDict_SetItem(GET(entry, holders), call, hold)) {
+      SET(hold, is_used, Py_True);
       SET(hold, call, call);
       SET(hold, slots, slots);
       SET(hold, entry, entry);

@@ -19,6 +19,9 @@ _OUTSIDE = (
     "hold() works only within a call, in the thread or task of its handler; in a test, call the"
     " service through libevrpc.testing.serve"
 )
+_CHANGED_WHILE_SHARED = (
+    "the value was changed under a shared hold, and the change is undone: remove shared=True"
+)
 
 
 class Hold[Value]:
@@ -37,6 +40,7 @@ class Hold[Value]:
         "call",
         "earlier",
         "entry",
+        "is_used",
         "key",
         "per_key",
         "shared",
@@ -46,6 +50,7 @@ class Hold[Value]:
     per_key: Any
     key: Any
     shared: bool
+    is_used: bool
     entry: Entry
     slots: Slots
     call: ServerCall
@@ -129,10 +134,11 @@ class Hold[Value]:
             raise UsageError(f"hold({self.key!r:.100}): the key of this call is {key!r:.100}")
         if blocks and call.entry.is_async and call.thread == get_ident():
             raise UsageError("`with hold()` would block the asyncio loop: write `async with`")
-        if hasattr(self, "entry"):  # The release of its last block would end the next one.
+        if self.is_used:  # The release of its last block would end the next one.
             raise UsageError("each `with` needs a hold() of its own")
         if (turn := call.turn) is not None:
             turn.release()
+        self.is_used = True
         self.call = call
         self.slots = slots
         with slots.lock:
@@ -261,7 +267,10 @@ class StoredHold[Value](CommittedHold[Value]):
             if not has_failed:
                 if self.call.cancelled and not self._was_cancelled:  # It may have stopped half-way.
                     raise self.call.cancel_error()
-                data = entry.values.data_after(decoded, self.shared)
+                after = entry.values.written(decoded.value, decoded.unknown)
+                if self.shared and after != decoded.data:
+                    raise UsageError(_CHANGED_WHILE_SHARED)
+                data = after
         finally:
             with self.slots.lock:
                 is_changed = data is not None and data != decoded.data

@@ -149,6 +149,7 @@ class PerKey[Key, Value]:
         hold.per_key = self
         hold.key = key
         hold.shared = shared
+        hold.is_used = False
         return hold
 
     def _check_spill_(self, service: str, spill: bool) -> None:

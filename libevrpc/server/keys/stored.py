@@ -5,16 +5,12 @@ from functools import cached_property
 from typing import Any
 
 from libevrpc.call.keys import bytes_of
-from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.errors import RpcError, StatusCode
 from libevrpc.server.keys.database import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from libevrpc.server.keys.slots import Slots
 from libevrpc.server.keys.store import Store
 from libevrpc.server.keys.stored_type import StoredType
 from libevrpc.server.keys.values import DROP_COST, Entry, Holder, Values
-
-_CHANGED_WHILE_SHARED = (
-    "the value was changed under a shared hold, and the change is undone: remove shared=True"
-)
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -89,7 +85,7 @@ class StoredValues(Values):
             data, stored = entry.data, entry.stored
         try:
             value, unknown = self._kind.read(data or stored, data is None)
-            decoded = Decoded(value, unknown, self._written(value, unknown))
+            decoded = Decoded(value, unknown, self.written(value, unknown))
             needs_row = stored is not None or decoded.data != self._new_data
         except Exception as exc:
             exc.add_note(f"service={self.slots.name} key={entry.key!r:.200}")
@@ -111,16 +107,10 @@ class StoredValues(Values):
         """The JSON of a new key's value. It needs no row, so a read of an unknown key adds none."""
         return self._kind.write(*self._kind.read(None, False))
 
-    def _written(self, value: object, unknown: object) -> bytes:
+    def written(self, value: object, unknown: object) -> bytes:
+        """Return the JSON of a value; raise if it cannot be stored."""
         data = self._kind.write(value, unknown)
         if len(data) > VALUE_BYTES_MAX:
             text = f"the value would have {len(data)} bytes, and a stored one has at most"
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, f"{text} {VALUE_BYTES_MAX}")
-        return data
-
-    def data_after(self, decoded: Decoded, shared: bool) -> bytes:
-        """Return the JSON of a value at the end of a hold; raise if it cannot be stored."""
-        data = self._written(decoded.value, decoded.unknown)
-        if shared and data != decoded.data:
-            raise UsageError(_CHANGED_WHILE_SHARED)
         return data

@@ -177,7 +177,7 @@ class StoredType:
         """
         try:
             is_direct = self._is_direct and unknown is None
-            if is_direct and self._is_exact and not _HAVE_UNKNOWN and self._is_exact((value,)):
+            if is_direct and self._is_exact and not _HAVE_UNKNOWN and self._is_exact(value):
                 pack(value)  # as below
                 return _encode(value)
             if is_direct and (self._is_counter or self._form.are_ready([value])):
