@@ -23,6 +23,9 @@ _CHANGED_WHILE_SHARED = (
     "the value was changed under a shared hold, and the change is undone: remove shared=True"
 )
 
+_ended: dict[object, list[Hold[Any]]] = {}
+"""By asyncio loop, the holds whose blocks have ended in this turn. They share one callback."""
+
 
 class Hold[Value]:
     """One use of a value by one call. It is a `Holder` of `values.py`.
@@ -88,7 +91,10 @@ class Hold[Value]:
             self._end(kind is not None)
         finally:
             loop: Any = running_asyncio_loop()
-            loop.call_soon(self.release)  # It runs as soon as the task awaits anything.
+            if loop not in _ended:  # The callback runs as soon as the tasks await anything.
+                _ended[loop] = []
+                loop.call_soon(_release_ended, loop)
+            _ended[loop].append(self)
 
     def _begin(self) -> Value:
         """Return the value, which the call holds now."""
@@ -281,6 +287,12 @@ class StoredHold[Value](CommittedHold[Value]):
                         entry.data = decoded.data = data
                         entry.needs_row = is_changed = True
                 self._keep_turn(is_changed)
+
+
+def _release_ended(loop: object) -> None:
+    for hold in _ended.pop(loop):
+        if hold.call.turn is not None:  # Most calls have been answered.
+            hold.release()
 
 
 def _error_without_visit(call: ServerCall) -> Exception:

@@ -289,9 +289,8 @@ class CenterRegistrar(CenterThread):
                 self._owners.pauses.set_expiry(response.expiry_s)
             take(response, error)
 
-        self.link.ask(
-            center, "Report", request, center_pb2.ReportResponse, self.timeouts.answer_s, confirm
-        )
+        answer_s = self.timeouts.answer_s
+        self.link.ask(center, "Report", request, center_pb2.ReportResponse, answer_s, confirm)
 
     def _room_beside(self, names: Sequence[str]) -> int:
         """Return how many bytes of further names a report can have, beside its serial."""
