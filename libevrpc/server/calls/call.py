@@ -514,9 +514,8 @@ class ServerCall(CallCore):
         """
         self.end_turn()
         for commit in list(self.commits.values()) if self.commits else ():
-            if not (commit.is_over or self.ended):
+            if not (commit.is_over or self.ended) and commit.keeps(self, outcome):
                 self.run_over = bool(self.returned_s)
-                commit.call_when_over(partial(self.owner.host.due_replies.add, self, outcome))
                 return True
             if commit.failure is not None:
                 outcome = _sendable(RpcError(*commit.failure), {})
@@ -605,7 +604,8 @@ class ServerCall(CallCore):
             UsageError: see `check_not_changing`.
         """
         check_not_changing(what)
-        return [each for each in list((self.commits or {}).values()) if not each.has_succeeded]
+        commits = list((self.commits or {}).values())
+        return [each for each in commits if not each.is_over or each.failure]
 
     def encode_message(self, message: object) -> bytes:
         """Show a response of the stream to the interceptors, and encode it."""

@@ -5,14 +5,13 @@ Durable Objects call this rule the output gate. `libevrpc/server/keys` makes and
 
 import contextlib
 import threading
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
 
 from libevrpc.call.scope import CallScope
 from libevrpc.errors import RpcError, StatusCode, UsageError
-from libevrpc.net.eventloop import EventLoop, running_asyncio_loop
+from libevrpc.net.eventloop import running_asyncio_loop
 
 CHANGING: ContextVar[Any] = ContextVar("libevrpc_changing", default=None)
 """The innermost exclusive hold of this thread or task whose change is committed after its block."""
@@ -20,47 +19,64 @@ CHANGING: ContextVar[Any] = ContextVar("libevrpc_changing", default=None)
 Failure = tuple[StatusCode, str]
 
 
+class DueReplies:
+    """Has the calls of one service whose commits are over, until `send` answers them.
+
+    Attributes:
+        lock: `Slots.lock` of that service.
+    """
+
+    def __init__(self, lock: contextlib.AbstractContextManager[object]) -> None:
+        self.lock = lock
+        self.calls: list[tuple[Any, object]] = []
+
+    def send(self) -> None:
+        """Call `ServerCall.answer` for each, in as few sends as possible. Not under `lock`."""
+        with self.lock:
+            due, self.calls = self.calls, []
+        transports = {call.owner.owner.transport for call, _ in due} if len(due) > 1 else ()
+        for each in transports:
+            each.cork()
+        try:
+            for call, outcome in due:
+                call.answer(outcome)
+        finally:
+            for each in transports:
+                each.uncork()
+
+
 class Commit:
     """The next write of one value, or the next check of its fence.
-
-    Args:
-        lock: `Slots.lock` of its service.
 
     Attributes:
         failure: the error of the calls that have seen the value, once the commit has failed.
     """
 
-    __slots__ = ("_lock", "_waiting", "failure")
+    __slots__ = ("_due", "_replies", "_senders", "failure", "is_over")
 
-    def __init__(self, lock: contextlib.AbstractContextManager[object]) -> None:
-        self._lock = lock
-        self._waiting: list[Callable[[], object]] | None = []
+    def __init__(self, due: DueReplies) -> None:
+        self._due = due
+        self._replies: list[tuple[Any, object]] = []
+        self._senders: tuple[Callable[[], object], ...] = ()
+        self.is_over = False
         self.failure: Failure | None = None
 
     def end(self, failure: Failure | None) -> None:
-        """Note the outcome, and wake those who wait. Under the lock."""
+        """Note the outcome, and wake those who wait. Under the lock; `DueReplies.send` follows."""
         self.failure = failure  # first: `is_over` is read without the lock
-        waiting, self._waiting = self._waiting, None
-        for wake in waiting or ():
+        self.is_over = True
+        self._due.calls += self._replies
+        self._replies.clear()
+        for wake in self._senders:
             wake()
+        self._senders = ()
 
-    @property
-    def is_over(self) -> bool:
-        """Whether it has succeeded or failed."""
-        return self._waiting is None
-
-    @property
-    def has_succeeded(self) -> bool:
-        """Whether nothing has to wait for it or fail with it."""
-        return self._waiting is None and self.failure is None
-
-    def call_when_over(self, wake: Callable[[], object]) -> None:
-        """Call a function that does not block, perhaps at once and perhaps under the lock."""
-        with self._lock:
-            if self._waiting is not None:
-                self._waiting.append(wake)
-                return
-        wake()
+    def keeps(self, call: object, outcome: object) -> bool:
+        """Keep the outcome of a call until the commit is over; return False if it is."""
+        with self._due.lock:
+            if not self.is_over:
+                self._replies.append((call, outcome))
+            return not self.is_over
 
     def wait(self, scope: CallScope) -> None:
         """Block until it is over or the call is cancelled; raise RpcError if it has failed."""
@@ -85,7 +101,11 @@ class Commit:
             wake()
 
         reasons: list[RpcError] = []
-        self.call_when_over(wake)
+        with self._due.lock:
+            if self.is_over:
+                wake()
+            else:
+                self._senders += (wake,)
         scope.on_cancel(on_cancel, sends=False)
         try:
             yield
@@ -95,35 +115,6 @@ class Commit:
             raise reasons.pop()
         if self.failure is not None:
             raise RpcError(*self.failure)
-
-
-class DueReplies:
-    """Answers the calls of a pool thread whose commits are over, in as few sends as possible."""
-
-    def __init__(self, loop: EventLoop) -> None:
-        self._loop = loop
-        self._due: deque[tuple[Any, object]] = deque()
-        self._is_posted = False
-
-    def add(self, call: Any, outcome: object) -> None:
-        """Have `ServerCall.answer` called on the loop. Thread-safe."""
-        self._due.append((call, outcome))
-        if not self._is_posted:
-            self._is_posted = True
-            self._loop.post(self._answer)
-
-    def _answer(self) -> None:
-        self._is_posted = False  # first: a later call posts another job
-        due = [self._due.popleft() for _ in range(len(self._due))]
-        transports = {call.owner.owner.transport for call, _ in due} if len(due) > 1 else ()
-        for each in transports:
-            each.cork()
-        try:
-            for call, outcome in due:
-                call.answer(outcome)
-        finally:
-            for each in transports:
-                each.uncork()
 
 
 def check_not_changing(what: str) -> None:

@@ -240,7 +240,7 @@ class CommittedHold[Value](Hold[Value]):
         call, entry = self.call, self.entry
         values = entry.values
         if entry.loads != self.loads:
-            commit = Commit(self.slots.lock)
+            commit = Commit(self.slots.replies)
             commit.end(DROPPED)
         else:
             # A stored value that was only read needs the check of its fence.

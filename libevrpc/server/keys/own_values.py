@@ -161,6 +161,7 @@ class OwnValues(Values):
             del entry.holders[turn]
             if entry.is_kept:
                 self._end(entry, failure)
+        slots.replies.send()
         slots.discarded.clear()
 
     def _end(self, entry: Entry, failure: Any) -> None:

@@ -12,6 +12,7 @@ from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock
 from libevrpc.observe.failures import get_logger
+from libevrpc.server.calls.commits import DueReplies
 from libevrpc.server.keys.jobs import Jobs
 
 log = get_logger(__name__)
@@ -56,6 +57,7 @@ class Slots:
         closed: the slots that start no call, and are not released yet. True: a call waits for one.
         entries: by slot, each `Entry` of all `values`.
         values: the `Values` of each `PerKey`.
+        replies: those whose commits are over.
         store: the `Store` of its stored values, if it has any.
         discarded: values whose last reference is dropped without the lock, since a destructor is
             code of the program, and may be slow.
@@ -81,6 +83,7 @@ class Slots:
         self.name = name
         self.spill = spill
         self.lock = Lock()
+        self.replies = DueReplies(self.lock)
         self.fences = [0] * KEY_SLOTS
         self.visits = [0] * KEY_SLOTS
         self.closed: dict[int, bool] = {}

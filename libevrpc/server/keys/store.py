@@ -171,6 +171,7 @@ class Store:
             slots.counts[KeyCount.KEY_SAVES] += saved
             slots.counts[KeyCount.KEY_FAILED_SAVES] += len(rows) - saved
         self._drop(lost, fences)
+        slots.replies.send()
         if refused and (count := self._failures.due(monotonic_s())):
             row, why = next(iter(refused.items()))
             text = "the database has refused a value service=%s key=%.200r count=%d: %s"

@@ -248,6 +248,7 @@ class Values:
         if entry.commit is not None:
             entry.commit.end(failure)
             entry.commit = None
+            self.slots.loads.run(self.slots.replies.send)
         if entry in self.changed:
             del self.changed[entry]
             self._failed.pop(entry, None)
@@ -265,7 +266,7 @@ class Values:
         if self.within_s:
             self.slots.watch()
         elif entry.commit is None:
-            entry.commit = Commit(self.slots.lock)
+            entry.commit = Commit(self.slots.replies)
             self.save(entry)
 
     def has_answered_change(self, entry: Entry) -> bool:

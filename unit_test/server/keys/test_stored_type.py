@@ -24,6 +24,7 @@ import pytest
 from pydantic import AliasChoices, AliasPath, BaseModel, Field, SecretStr
 
 from libevrpc.errors import UsageError
+from libevrpc.server.keys.exact_types import exact_check
 from libevrpc.server.keys.stored_type import StoredType, StoredValueError
 
 PRIVATE = "s3cr3t"
@@ -631,3 +632,54 @@ def test_a_drawn_value_comes_back_exactly_or_is_refused():
             assert json.loads(stored.write(got, unknown)) == newer
             outcomes["plain" if unknown is None else "kept"] += 1
     assert min(outcomes[each] for each in ("refused", "plain", "kept")) > 100
+
+
+# -- values that are not read back ------------------------------------------------------------
+
+
+@dataclass
+class Plain:
+    count: int = 0
+    note: str | None = None
+    price: float = 0.0
+    words: list[str] = field(default_factory=list)
+    prices: dict[str, list[float]] = field(default_factory=dict)
+    lines: list[Line] = field(default_factory=list)
+
+
+class Text(str):
+    __slots__ = ()
+
+
+@pytest.mark.parametrize(
+    ("name", "part"),
+    [
+        ("count", True),
+        ("count", 2**64),
+        ("note", Text("a")),
+        ("note", "\ud800"),
+        ("price", math.inf),
+        ("words", ("a",)),
+        ("words", [next(iter(Color))]),
+        ("prices", OrderedDict(a=[1.0])),
+        ("prices", {1: [1.0]}),
+        ("prices", {"a": [math.nan]}),
+        ("lines", [{"item": "bolt"}]),
+        ("stray", 1),
+    ],
+)
+def test_the_quick_check_passes_nothing_that_would_change(name, part):
+    value = Plain(1, "é", 0.5, ["a"], {"a": [1.0]})
+    assert exact_check(Plain)(value)
+    assert StoredType(Plain).read(StoredType(Plain).write(value, None), True) == (value, None)
+    setattr(value, name, part)
+    with pytest.raises(StoredValueError):
+        StoredType(Plain).write(value, None)
+
+
+@pytest.mark.parametrize(
+    "hint",
+    [Annotated[int, msgspec.Meta(ge=0)], dict[int, str], dict[str, Any], list[date], Cat, Sizes],
+)
+def test_a_hint_with_rules_of_its_own_has_no_quick_check(hint):
+    assert exact_check(hint) is None
