@@ -7,7 +7,7 @@ ready. As long as a service has such a server, the leader refuses two kinds of o
   service, so no client finds it.
 * One with another database would answer from other values. It stays in the service, where it
   forwards calls and reads why it has no keys. Its row lacks the tag of its database, so a new
-  leader finds only the service's own database in the map.
+  leader finds only the service's own database in the map. It stays refused until its restart.
 """
 
 from collections.abc import Iterable
@@ -16,7 +16,14 @@ from dataclasses import replace
 from center.core.assignment import Assigned
 from center.core.events import PlanRequest
 from center.core.map_state import MapState
-from libevrpc.balancing.tags import OWN_STATE, REFUSED, state_tag, states_in, withheld_services
+from libevrpc.balancing.tags import (
+    OWN_STATE,
+    REFUSED,
+    WRONG_STATE,
+    state_tag,
+    states_in,
+    withheld_services,
+)
 from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.cluster.ownership import known_claims
 
@@ -64,7 +71,11 @@ class Admission:
     def _choose(self, previous: MapState, name: str) -> bool:
         """Decide where a service keeps its values, and return whether that has changed."""
         states, before = self._states[name], self._chosen.pop(name, "")
-        databases = {address: each for address, each in states.items() if each != OWN_STATE}
+        databases = {
+            address: each
+            for address, each in states.items()
+            if each not in (OWN_STATE, WRONG_STATE)
+        }
         if not states:
             del self._states[name]
         elif before in databases.values():

@@ -1,7 +1,7 @@
 """A quick proof that a plain value comes back from its JSON unchanged, without reading it back."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import isfinite
 from types import NoneType
 from typing import Any, get_args, get_origin
@@ -50,7 +50,7 @@ def _scalars_of(hint: Any) -> frozenset[Any]:
     return frozenset(members if are_scalars else ())
 
 
-def _items_check(kind: type, hint: Any, depth: int) -> Check | None:
+def _items_check(kind: type[Iterable[Any]], hint: Any, depth: int) -> Check | None:
     if scalars := _scalars_of(hint):
         return lambda items: type(items) is kind and scalars.issuperset(map(type, items))
     if (is_exact := exact_check(hint, depth + 1)) is None:

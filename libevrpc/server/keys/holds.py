@@ -20,7 +20,8 @@ _OUTSIDE = (
     " service through libevrpc.testing.serve"
 )
 _CHANGED_WHILE_SHARED = (
-    "the value was changed under a shared hold, and the change is undone: remove shared=True"
+    "the value was changed under a shared hold, or by an earlier call after its block; the change"
+    " is undone. Change a value only within a block without shared=True"
 )
 
 _ended: dict[object, list[Hold[Any]]] = {}
@@ -162,7 +163,8 @@ class Hold[Value]:
         """Queue for the value while the block waits for `wake`; then hold it, or raise."""
         call, slots = self.call, self.slots
         self._wake = wake
-        self._errors = errors = []
+        errors: list[BaseException] = []
+        self._errors = errors
         with slots.lock:
             if call.visit is None:
                 raise _error_without_visit(call)
@@ -172,7 +174,9 @@ class Hold[Value]:
             values = slots.values[self.per_key]
             known = values.by_key.get(key)
             if known is not None and (call in known.holders or call in known.waiters):
-                raise UsageError("this call holds its key already, and would wait for itself")
+                raise UsageError(
+                    "this call holds its key already; holds do not nest, so pass the value"
+                )
             self.entry = values.enqueue(key, slot, fence, call, self)
         call.scope.on_cancel(self.wake, sends=False)
         try:

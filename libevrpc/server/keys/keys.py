@@ -149,9 +149,7 @@ class Keys:
             return
         if served.stored and not settings.database:
             text = f"{name} has stored values, so its server needs the setting database"
-            raise ConfigError(
-                f"{text}: name an SQLite file, or a URL such as postgresql://host/shop"
-            )
+            raise ConfigError(f"{text}: pass --database with an SQLite file or a postgresql:// URL")
         if reason := self._why_unowned():
             if served.states:
                 raise ConfigError(f"{unowned_text(name, reason)}, or declare spill=True")

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Awaitable, Callable
 
 from libevrpc.balancing.slots import KEY_SLOTS
+from libevrpc.balancing.tags import WRONG_STATE
 from libevrpc.call.keys import DeclaredKey
 from libevrpc.clock import monotonic_s, unix_us
 from libevrpc.cluster.clustermap import ClusterMap
@@ -114,19 +115,20 @@ class KeyedService:
         owner, forwarder = self.owner, self.detours.forwarder
         assert owner is not None
         assert forwarder is not None
-        undeclared, was_refused = owner.undeclared, owner.is_refused
+        undeclared = owner.undeclared
         # First, since a call may be forwarded to a new server as soon as that has a slot.
         forwarder.keep_only({row.address: row.tags for row in part.servers})
         self._step(lambda owner: owner.take(part))
         if new := sorted({*owner.undeclared}.difference(undeclared)):
             text = "%s: %s does not declare its key, so calls that arrive there miss their owner"
             log.warning(text, self.name, new[0])
-        if owner.is_refused and not was_refused:
+        if owner.is_refused and self.state_id != WRONG_STATE:
             text = (
                 "%s: this server gets no keys, since its database (id %s) is not that of the"
-                " service's other servers; give all of them the same setting database"
+                " service's other servers; restart it with their setting database"
             )
             log.error(text, self.name, self.state_id)
+            self.state_id = WRONG_STATE
 
     def _step(self, step: Callable[[Owner], Change]) -> None:
         owner, report = self.owner, None

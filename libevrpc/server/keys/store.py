@@ -57,7 +57,7 @@ class Store:
         self._slots = slots
         self._loads: OrderedDict[Entry, None] = OrderedDict()
         self._commits: OrderedDict[Entry, None] = OrderedDict()
-        self._checks_all = False
+        self._checks_all = self._has_failed = False
         self._is_closed = False
         self._began_s = 0.0
         self._failures, self._losses = Throttle(), Throttle()
@@ -118,15 +118,18 @@ class Store:
         """Return the result of a statement, or None after logging its failure."""
         self._began_s = began_s = monotonic_s()
         try:
-            return statement(*arguments)
+            result = statement(*arguments)
         except Exception as exc:  # noqa: BLE001 - it is logged
             if count := self._failures.due(now_s := monotonic_s()):
-                text = "the database has failed after %.1f s service=%s count=%d: %s"
+                text = "the database has failed service=%s took_s=%.1f count=%d: %s"
                 write = log.error if type(exc) is DatabaseError else partial(log_failure, log)
-                write(text, now_s - began_s, self._slots.name, count, exc)
-            return None
-        finally:
-            self._began_s = 0.0
+                write(text, self._slots.name, now_s - began_s, count, exc)
+            result = None
+        self._began_s = 0.0
+        if self._has_failed and result is not None:
+            log.warning("the database answers again service=%s", self._slots.name)
+        self._has_failed = result is None
+        return result
 
     def _load(self) -> None:
         with self._slots.lock:
@@ -217,7 +220,8 @@ class Store:
             slots.counts[KeyCount.KEYS_ABANDONED] += abandoned
         if self._losses.due(monotonic_s()) or abandoned:
             text = "another server has raised the fences in the database, so this one answers no"
-            text += " call of their keys service=%s slots=%d abandoned=%d"
+            text += " call of their keys; if that was one without centers, stop it and restart"
+            text += " this one service=%s slots=%d abandoned=%d"
             log.error(text, slots.name, len(lost), abandoned)
 
 

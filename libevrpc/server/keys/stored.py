@@ -1,7 +1,6 @@
 """`StoredValues`: values whose JSON is kept in a database."""
 
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any
 
 from libevrpc.call.keys import bytes_of
@@ -9,7 +8,7 @@ from libevrpc.errors import RpcError, StatusCode
 from libevrpc.server.keys.database import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from libevrpc.server.keys.slots import Slots
 from libevrpc.server.keys.store import Store
-from libevrpc.server.keys.stored_type import StoredType
+from libevrpc.server.keys.stored_type import StoredType, StoredValueError
 from libevrpc.server.keys.values import DROP_COST, Entry, Holder, Values
 
 
@@ -86,9 +85,15 @@ class StoredValues(Values):
         try:
             value, unknown = self._kind.read(data or stored, data is None)
             decoded = Decoded(value, unknown, self.written(value, unknown))
-            needs_row = stored is not None or decoded.data != self._new_data
+            # A default that is random must be stored before a reader sees it.
+            is_random = (
+                data is None
+                and decoded.data != stored
+                and (decoded.data != self._kind.write(*self._kind.read(stored, True)))
+            )
         except Exception as exc:
-            exc.add_note(f"service={self.slots.name} key={entry.key!r:.200}")
+            if type(exc) is StoredValueError:
+                exc.args = (f"{exc} (service={self.slots.name} key={entry.key!r:.200})",)
             with self.slots.lock:
                 if entry.loads == loads and entry.data is None:  # An operator may mend the row.
                     self.reset(entry)
@@ -97,15 +102,10 @@ class StoredValues(Values):
             if entry.loads == loads and entry.value is None:
                 entry.value = decoded
                 if entry.data is None:
-                    entry.data, entry.needs_row = decoded.data, needs_row
-                    if needs_row and decoded.data != stored:  # as with a default that is random
+                    entry.data, entry.needs_row = decoded.data, is_random
+                    if is_random:
                         self.note_change(entry)
         return decoded
-
-    @cached_property
-    def _new_data(self) -> bytes:
-        """The JSON of a new key's value. It needs no row, so a read of an unknown key adds none."""
-        return self._kind.write(*self._kind.read(None, False))
 
     def written(self, value: object, unknown: object) -> bytes:
         """Return the JSON of a value; raise if it cannot be stored."""

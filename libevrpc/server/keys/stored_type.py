@@ -120,7 +120,8 @@ class StoredType:
         except Exception as exc:
             raise UsageError(f"a new key starts as {self._name}(), which fails: {exc}") from exc
         if not _is_mutable(first):
-            raise UsageError(f"{self._name} cannot be changed in place; put it in a dataclass")
+            advice = "use a dataclass or a model that is not frozen, or a list, dict or set"
+            raise UsageError(f"{self._name} cannot be changed in place and stored: {advice}")
         self._is_counter = origin_of(kind) is Counter  # Otherwise it would need Pydantic.
         hint = GenericAlias(dict, (*(get_args(kind) or [str]), int)) if self._is_counter else kind
         check_hint(hint)
@@ -160,6 +161,8 @@ class StoredType:
         except Exception as exc:
             text = f"{self._name} cannot be read: its upgrade fails with {type(exc).__name__}"
             raise StoredValueError(text) from exc
+        if is_old and self._upgrade and row == b"null":
+            raise StoredValueError(f"{self._name} cannot be read: its upgrade has returned None")
         try:
             value = self._decode(row)
             with suppress(TypeError):  # The encoder lacks arrays of numpy.

@@ -54,7 +54,7 @@ class Entry:
         failed_s: when its last save has failed; 0: it has not.
         commit: what a call that sees the value now has to wait for, if anything.
         data, stored: of a stored value: its newest JSON, and that of its row.
-        needs_row: False for a new stored value that was only read.
+        needs_row: False while a stored value was only read, which writes nothing.
         is_kept: False once it is forgotten. A load or save that still runs then has no effect.
         trace: that of the error with which it was forgotten. Each `raise` would lengthen it.
     """

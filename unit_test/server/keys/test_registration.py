@@ -197,7 +197,10 @@ def test_a_server_of_another_database_gets_no_keys_and_says_why(fleet, state_ids
     assert caplog.text.count(said) == 1
 
     right.server.stop()
-    assert owners_among(where, wrong)
+    with fails("UNAVAILABLE", "the database of this server is not that of"):
+        fleet.client(wrong.address, timeout_s=1.0, retries_max=0).proxy(Where).where("ada")
+    state_ids.append("a" * 32)
+    assert owners_among(where, fleet.serve(Where()))
 
 
 def test_the_right_database_stays_while_its_only_server_becomes_ready_again(

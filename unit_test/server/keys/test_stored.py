@@ -345,6 +345,7 @@ def test_calls_fail_while_the_database_is_away(start, database_server, monkeypat
     monkeypatch.undo()
     database_server.start() if fault == "kill" else database_server.thaw()
     assert carts.proxy.add("ada") == 2
+    assert "the database answers again" in caplog.text
 
 
 @slow
@@ -467,6 +468,7 @@ def test_older_code_keeps_the_fields_of_newer_code(start, rows):
 
     start().proxy.add("ada", "bolt")
     newer = start(Carts(Newer))
+    assert (newer.proxy.read("ada"), rows()) == (["bolt"], {"ada": {"items": ["bolt"]}})
     newer.step = lambda cart: setattr(cart, "coupon", "spring")
     newer.proxy.run("ada")
     older = start()
@@ -490,6 +492,8 @@ def test_a_row_that_does_not_fit_fails_its_key_until_it_is_mended(
     run_sql(database_url, """UPDATE libevrpc_values SET value = '{"items": ["nut"]}'""")
     assert carts.proxy.read("ada") == ["nut"]
     run_sql(database_url, """UPDATE libevrpc_values SET value = '{"items": "bolt"}'""")
+    with fails("UNKNOWN", "has returned None"):
+        start(Carts(upgrade=dict.clear)).proxy.read("ada")
     upgraded = start(Carts(upgrade=lambda old: {"items": old["items"].split()}))
     assert upgraded.proxy.add("ada") == 2
 

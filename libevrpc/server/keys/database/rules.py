@@ -1,5 +1,6 @@
 """`Database` and `Connection`: the steps and the SQL that are alike for each system."""
 
+import logging
 import os
 import secrets
 import socket
@@ -14,6 +15,8 @@ from typing import Any
 from libevrpc.clock import monotonic_s, unix_us
 from libevrpc.config.database_url import parse_database
 from libevrpc.errors import ConfigError
+
+log = logging.getLogger(__name__)
 
 FORMAT_VERSION = 1
 KEY_BYTES_MAX = 1024
@@ -246,6 +249,7 @@ def _checked_id(connection: Connection, known_id: str) -> str:
         with suppress(RefusedError):  # Another server was first.
             row = f"{FORMAT_VERSION}, '{secrets.token_hex(16)}'"
             connection.query(f"INSERT INTO libevrpc_store VALUES ({row})")
+            log.info("the database had no stored values, so their tables are new")
         found = connection.query(select)
     if not found or known_id not in ("", found[0][1].decode()):
         raise DatabaseError(f"the database is no longer the one with the id {known_id}")
