@@ -174,9 +174,7 @@ class Hold[Value]:
             values = slots.values[self.per_key]
             known = values.by_key.get(key)
             if known is not None and (call in known.holders or call in known.waiters):
-                raise UsageError(
-                    "this call holds its key already; holds do not nest, so pass the value"
-                )
+                raise UsageError("this call holds its key already, and holds do not nest")
             self.entry = values.enqueue(key, slot, fence, call, self)
         call.scope.on_cancel(self.wake, sends=False)
         try:
