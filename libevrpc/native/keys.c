@@ -129,3 +129,20 @@ PyObject *enter_hold(PyObject *reference, PyObject *const *arguments, size_t cou
   Py_XDECREF(call);
   return value || PyErr_Occurred() ? value : PyObject_Vectorcall(reference, arguments, count, keywords);
 }
+
+PyObject *release_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count != 1 || keywords || GET(arguments[0], entry) == Py_None)
+    return PyErr_Occurred() ? NULL : PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyObject *hold = arguments[0], *call = GET(hold, call), *entry = GET(hold, entry), *values = GET(entry, values);
+  Lock *lock = lock_of(GET(hold, slots));
+  if (!lock) return NULL;
+  /* A call's turn is always among the holders. */
+  bool leaves = GET(call, turn) == hold && GET(hold, earlier) == Py_None && !PyDict_Size(GET(entry, waiters)) &&
+                PyDict_Size(GET(values, by_key)) <= integer(GET(values, kept_max));
+  if (leaves) {
+    Py_XDECREF(pop(GET(entry, holders), call));
+    SET(call, turn, Py_None);
+  }
+  unlock(lock);
+  return leaves || PyErr_Occurred() ? result_of(Py_None) : PyObject_Vectorcall(reference, arguments, count, keywords);
+}

@@ -328,8 +328,13 @@ static bool end_run(Call *self, PyObject *result) {
     outcome = CALL(error_of, SELF, error, Py_None, Py_True);
     Py_DECREF(error);
   }
-  bool has_held = self->turn != Py_None || self->commits != Py_None;
-  bool finished = outcome && (has_held ? DO(answer, SELF, outcome) : finish(table, self, outcome));
+  bool waits = self->commits != Py_None;
+  if (outcome && !waits && self->turn != Py_None) {
+    PyObject *turn = Py_NewRef(self->turn);
+    DO(release, turn);
+    Py_DECREF(turn);
+  }
+  bool finished = outcome && !PyErr_Occurred() && (waits ? DO(answer, SELF, outcome) : finish(table, self, outcome));
   Py_XDECREF(outcome);
   return finished;
 }

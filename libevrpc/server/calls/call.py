@@ -316,8 +316,10 @@ class CallCore:
                 outcome = self.entry.encode(result, self.request.head.content_type)
         except BaseException as exc:  # noqa: BLE001 - it is logged
             outcome = self.error_of(exc, None, True)
-        if self.turn is not None or self.commits is not None:
+        if self.commits is not None:
             return self.answer(outcome)
+        if (turn := self.turn) is not None:
+            turn.release()
         return self.owner.finish(self, outcome)
 
     def encode_body(self, result: object, /) -> Outcome:

@@ -111,6 +111,7 @@ class Hold[Value]:
             if entry.values.tracks_changes and entry.is_kept and not self.shared:
                 entry.values.note_change(entry)
 
+    @accelerated
     def release(self) -> None:
         """Let the next calls have the value. Repeatable and thread-safe."""
         call, entry = self.call, self.entry

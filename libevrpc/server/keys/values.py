@@ -95,7 +95,7 @@ class Values:
         save_cost: see `DROP_COST`.
     """
 
-    __slots__ = ("__dict__", "by_key")  # C reads only slots
+    __slots__ = ("__dict__", "by_key", "kept_max")  # C reads only slots
     name: str | None = None
     save_cost = 1.0
 
