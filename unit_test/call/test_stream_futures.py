@@ -200,6 +200,7 @@ def test_a_handler_whose_call_is_cancelled_offers_no_further_stream(fake, way):
             entry=SimpleNamespace(dependencies=Dependencies()),
             awaited=True,
             deadline_s=inf,
+            end_turn=bool,
             expired_at_caller=False,
             request=request,
         )
