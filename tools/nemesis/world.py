@@ -1,6 +1,8 @@
 """`World`: centers, servers and a database on hosts of their own."""
 
 import sys
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Self, override
 
@@ -128,3 +130,13 @@ class World(Stage):
         super().heal()
         self.revive(*self.programs)
         self.await_servers(*self.addresses(*SERVERS), within_s=HEAL_S)
+        # The map may still have a killed server, and one that is starting needs the database.
+        wait_until(lambda: all(map(_answers, self.addresses(*SERVERS))), HEAL_S, "the servers")
+
+
+def _answers(address: str) -> bool:
+    """Return whether a server has started."""
+    with suppress(OSError, HTTPException), closing(HTTPConnection(address, timeout=1)) as link:
+        link.request("GET", "/health")
+        return bool(link.getresponse().status)
+    return False

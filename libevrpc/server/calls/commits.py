@@ -34,15 +34,15 @@ class DueReplies:
         """Call `ServerCall.answer` for each, in as few sends as possible. Not under `lock`."""
         with self.lock:
             due, self.calls = self.calls, []
-        transports = {call.owner.owner.transport for call, _ in due} if len(due) > 1 else ()
-        for each in transports:
-            each.cork()
+        sessions = {call.owner.owner for call, _ in due} if len(due) > 1 else ()
+        for each in sessions:
+            each.set_corked(True)
         try:
             for call, outcome in due:
                 call.answer(outcome)
         finally:
-            for each in transports:
-                each.uncork()
+            for each in sessions:
+                each.set_corked(False)
 
 
 class Commit:

@@ -101,10 +101,13 @@ class Store:
 
     def _work(self) -> None:
         while True:
-            if self._commits or self._checks_all:
-                self._commit()
-            if self._loads:
-                self._load()
+            try:
+                if self._commits or self._checks_all:
+                    self._commit()
+                if self._loads:
+                    self._load()
+            except Exception:  # noqa: BLE001 - without this thread, no key would be served again
+                log_failure(log, "job failed service=%s", self._slots.name)
             self._slots.dispose()
             with self._slots.lock:
                 if self._is_closed:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import pytest
 
 import libevrpc
-from libevrpc import ConfigError, PerKey, RpcServer, UsageError, testing
+from libevrpc import ConfigError, PerKey, RpcClient, RpcServer, UsageError, testing
 from libevrpc.server.keys.database import KEY_BYTES_MAX, VALUE_BYTES_MAX, Database, DatabaseError
 from unit_test.support.databases import run_sql
 from unit_test.support.fleets import KEYS, counting, fails, owners_among
@@ -299,6 +299,22 @@ def test_a_call_that_waits_for_its_commit_ends_at_its_deadline(start, commits):
         with fails("DEADLINE_EXCEEDED"):
             call("ada")
     wait_until(lambda: not carts.server.statistics().unfinished)
+
+
+@on_sqlite
+def test_a_commit_goes_on_without_the_callers_that_have_left(start, commits):
+    carts = start()
+    carts.proxy.read("ada")
+    commits.may_go.clear()
+    with RpcClient(carts.server.address) as leaving:
+        for _ in range(3):
+            leaving.future("Carts.add", "ada")
+        wait_until(lambda: len(carts.seen) == 4)
+        connections = carts.server.statistics().connections
+    wait_until(lambda: carts.server.statistics().connections < connections)
+    staying = begin(carts, "add", "ada")
+    commits.may_go.set()
+    assert (staying.result(), carts.proxy.add("ada")) == (4, 5)
 
 
 def test_a_former_owner_answers_nothing(start, rows):
