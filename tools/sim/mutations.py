@@ -540,7 +540,7 @@ def last_servers_expire(before):
         ages_s = self.ages_s(now_s - grace_s).items()
         expired = [address for address, age_s in ages_s if age_s >= self._timing.expire_s]
         for address in expired:
-            self._remove(address)
+            self._remove(address, now_s)
         return bool(expired), []
 
     return sweep

@@ -14,6 +14,7 @@ import pytest
 import libevrpc
 from libevrpc import PerKey, RpcClient, RpcError, RpcServer, StatusCode, testing
 from libevrpc.server import exits
+from unit_test.support.parallel import tracing
 
 pytestmark = pytest.mark.live
 posix = pytest.mark.skipif(sys.platform == "win32", reason="sends POSIX signals")
@@ -100,7 +101,7 @@ def launch(tmp_path):
         process = subprocess.Popen(
             [sys.executable, *arguments],
             cwd=tmp_path,
-            env={**os.environ, "SAVE": save, "PYTHONPATH": path},
+            env={**os.environ, **tracing("libevrpc/server"), "SAVE": save, "PYTHONPATH": path},
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
