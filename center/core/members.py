@@ -223,7 +223,7 @@ class Members:
             self._members[entry.address] = Member(report, entry.load, reported_s, suspect_s, True)
 
     def is_overtaken(self, report: Report, now_s: float) -> bool:
-        """Return whether the goodbye or a newer report of its process has arrived before."""
+        """Return whether its process has since deregistered, or sent a newer report."""
         session, until_s, serial = self._ended.get(report.address, ("", -math.inf, 0))
         if now_s < until_s and report.session == session and _serial_of(report) < serial:
             return True
@@ -334,7 +334,7 @@ class Members:
         return True
 
     def _log_loss(self, member: Member, fate: str, reason: str) -> None:
-        """Log a server that is gone without a goodbye."""
+        """Log a server that is gone without deregistering."""
         report = member.report
         services = one_line(",".join(report.services)) or "none"
         text = f"server lost and {fate} address={report.address} services={services}: {reason}"

@@ -131,7 +131,7 @@ class Hold[Value]:
         self._wake()
 
     def _take_if_free(self, blocks: bool) -> bool:
-        """Check the call, and hold the value if it is in memory and nobody has it."""
+        """Check the call, and hold the value if it is in memory and has no other holder."""
         scope = current_scope()
         if scope is None or (call := scope.call) is None:
             raise UsageError(_OUTSIDE)

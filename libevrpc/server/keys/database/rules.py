@@ -225,7 +225,7 @@ class Database:
             connection = self._connect(run)
             for statement in connection.session:
                 connection.query(statement)
-            # This fails if nobody waits any more.
+            # This raises if `_reconnect` has stopped waiting.
             future.set_result((connection, _checked_id(connection, self.id)))
         except Exception as exc:  # noqa: BLE001 - the waiting thread raises it
             if connection is not None:
