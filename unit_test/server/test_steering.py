@@ -13,7 +13,7 @@ from libevrpc.gen import internal_pb2
 from libevrpc.gen.internal_pb2 import SteerRequest
 from unit_test.registry.http.fake_tinyrpc import FakeRegistry
 from unit_test.support.pages import get, report
-from unit_test.support.rpc import WAIT_S, Foo
+from unit_test.support.rpc import WAIT_S, Foo, wait_until
 
 pytestmark = pytest.mark.live
 
@@ -110,6 +110,7 @@ def test_a_registry_of_bare_addresses_refuses_the_commands(rpc_serve):
     registry = FakeRegistry()
     try:
         server = rpc_serve(Foo(), registry=registry.target).server
+        wait_until(lambda: get(server.address, "/health/ready")[0] == 200)  # It has registered.
         for command in (
             lambda: server.drain(force=True),
             lambda: server.set_weight(2),
