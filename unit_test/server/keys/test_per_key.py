@@ -15,6 +15,7 @@ import pytest
 
 import libevrpc
 from libevrpc import PerKey, RpcError, UsageError, testing
+from libevrpc.server.keys.handover import Handover
 from unit_test.support.fleets import Counter, fails
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -599,8 +600,8 @@ def test_a_plain_function_that_hangs_is_logged_and_not_run_again(world, start, c
 
 @slow
 @virtual
-@pytest.mark.parametrize("what", ["load", "save"])
-def test_an_async_function_that_hangs_is_cancelled_and_then_gets_more_time(world, what):
+@pytest.mark.parametrize(("what", "timeout_s"), [("load", 1), ("load", 100), ("save", 1)])
+def test_an_async_function_that_hangs_is_cancelled_and_then_gets_more_time(world, what, timeout_s):
     async def run(name, key, argument):
         spans.append([name, world.now_s])
         try:
@@ -611,10 +612,10 @@ def test_an_async_function_that_hangs_is_cancelled_and_then_gets_more_time(world
 
     tool, spans = Tool(), []
     tool.values = PerKey(partial(run, "load"), partial(run, "save"), save_within_s=1)
-    with testing.serve(tool, threads=1) as served:
+    with testing.serve(tool, threads=1, call_timeout_max_s=FOR_EVER_S) as served:
         for _ in range(2):
             with contextlib.suppress(RpcError):
-                served.client.call("Tool.hold_async", "ada", timeout_s=1)
+                served.client.call("Tool.hold_async", "ada", timeout_s=timeout_s)
             world.advance(40)
         world.advance(100)
     assert [span_s for name, span_s in spans if name == what][:2] == [30, 45]
@@ -703,6 +704,23 @@ def test_a_stop_abandons_a_key_that_it_cannot_save_and_saves_the_rest(world, sta
     assert "'ada'" in line
     tool.log.clear()
     world.advance(100)
+    assert "save ada" not in tool.log
+
+
+@virtual
+def test_a_hold_that_ends_just_after_its_value_was_abandoned_fails(world, start, monkeypatch):
+    def report_late(handover, calls, *others):
+        threading.Event().wait(1 if calls else 0)
+        report(handover, calls, *others)
+
+    report = Handover._report  # noqa: SLF001 - it ends the calls, after their values are dropped
+    monkeypatch.setattr(Handover, "_report", report_late)
+    tool = start(within_s=1, drain_s=3)
+    tool.steps["hold"] = pause(3.5)
+    call = begin(world, tool, "Tool.hold", "ada", "hold")
+    tool.server.remove_service("Tool")
+    with fails("UNAVAILABLE", "is not stored"):
+        call.result()
     assert "save ada" not in tool.log
 
 

@@ -13,9 +13,11 @@ import pytest
 
 import libevrpc
 from libevrpc import ConfigError, PerKey, RpcClient, RpcServer, UsageError, testing
+from libevrpc.server.keys import handover
 from libevrpc.server.keys.database import KEY_BYTES_MAX, VALUE_BYTES_MAX, Database, DatabaseError
+from libevrpc.server.keys.values import DROP_COST
 from unit_test.support.databases import run_sql
-from unit_test.support.fleets import KEYS, counting, fails, owners_among
+from unit_test.support.fleets import KEYS, counting, fails, keys_of, owners_among
 from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
@@ -373,6 +375,26 @@ def test_moves_and_stops_keep_all_counts(fleet, database_url):
         first.server.stop()
         third = fleet.serve(Carts(), database=database_url)
         owners_among(direct.where, second, third)
+
+
+@slow
+@on_sqlite
+def test_a_move_closes_only_a_few_slots_while_their_commit_is_slow(
+    fleet, database_url, commits, monkeypatch
+):
+    monkeypatch.setattr(handover, "BACKLOG_MAX", DROP_COST)  # This is room for one value.
+    first, second = (fleet.serve(Carts(save_within_s=1000), database=database_url) for _ in "ab")
+    routed = fleet.client().proxy(Carts)
+    keys = keys_of(first, owners_among(routed.where, first, second))
+    for key in keys:
+        routed.add(key)
+    commits.may_go.clear()
+    first.server.drain()
+    wait_until(lambda: any(commits.sizes))
+    threading.Event().wait(0.3)  # This is time enough to close all other slots.
+    commits.may_go.set()
+    assert first.server.drain(wait_s=WAIT_S)  # A call would open its closed slot again.
+    assert max(commits.sizes) == 1 < sum(commits.sizes)
 
 
 # -- a hold is all or nothing ---------------------------------------------------------------
