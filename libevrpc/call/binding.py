@@ -44,6 +44,8 @@ BURST_SENT_AT_ONCE = 8
 hold the GIL, and no other thread could then send them."""
 BURST_BYTES_MAX = 16 * 1024
 """The messages of a burst are sent once so much of them waits."""
+BURST_WAIT_S = 0.005
+"""They wait about so long at most. Each write by another thread takes the GIL from the sender."""
 
 
 class StreamOwner(Protocol):
@@ -74,6 +76,7 @@ class Binding[AnyEngine: Engine]:
         "_burst_length",
         "_burst_until_s",
         "_excess_bytes",
+        "_has_burst_timer",
         "_held_bytes",
         "_lock",
         "_long_end",
@@ -81,7 +84,6 @@ class Binding[AnyEngine: Engine]:
         "_room_job",
         "_round_bytes",
         "_watches_room",
-        "_will_send_held",
         "engine",
         "owner",
         "streams",
@@ -102,7 +104,7 @@ class Binding[AnyEngine: Engine]:
         self._watches_room = False  # the transport has `_run_room_job`
         self._burst_until_s = 0.0
         self._burst_length = self._held_bytes = 0
-        self._will_send_held = False
+        self._has_burst_timer = False
         engine.round_bytes = FIRST_ROUND_BYTES
 
     @property
@@ -152,27 +154,30 @@ class Binding[AnyEngine: Engine]:
     def send_in_burst(self, stream_id: int, data: bytes) -> None:
         """Send a message that has room. Those of any streams in quick succession share a write.
 
-        The first few are sent at once. The others wait in the engine until the connection's loop
-        sends them. The sender's asyncio loop cannot have that job, because a handler may block it.
+        The first few are sent at once. The others wait in the engine until the next turn of the
+        sender's asyncio loop. Since a handler may block that, the connection's loop has a timer.
         """
         with self._lock:
             length = self._burst_length + 1 if monotonic_s() < self._burst_until_s else 1
             held_bytes = self._held_bytes + len(data)
-            holds = length > BURST_SENT_AT_ONCE and held_bytes < BURST_BYTES_MAX
-            self._burst_length, self._held_bytes = length, held_bytes if holds else 0
-            if holds:
+            if holds := length > BURST_SENT_AT_ONCE and held_bytes < BURST_BYTES_MAX:
                 self.engine.send_message(stream_id, data)
-                if not self._will_send_held:
-                    self._will_send_held = self.transport.loop.post(self._send_held)
+                if not self._held_bytes:
+                    sys.modules["asyncio"].get_running_loop().call_soon(self._send_held, False)
+                if not self._has_burst_timer:
+                    self._has_burst_timer = True
+                    self._call_later(BURST_WAIT_S, lambda: self._send_held(True))
+            self._burst_length, self._held_bytes = length, held_bytes if holds else 0
         if not holds:
             self.act(self.engine.send_message, stream_id, data, admitted=True)
             if self.transport.corked:  # That of a request's turn may last until the handler awaits.
                 self.transport.uncork()
         self._burst_until_s = monotonic_s() + BURST_GAP_S
 
-    def _send_held(self) -> None:
+    def _send_held(self, by_timer: bool) -> None:
         with self._lock:
-            self._held_bytes, self._will_send_held = 0, False
+            self._held_bytes = 0
+            self._has_burst_timer &= not by_timer
         self.act(bool, admitted=True)
 
     def _take_after_step(self, event: Event) -> bool:

@@ -81,56 +81,90 @@ PyObject *leave_gate(PyObject *reference, PyObject *const *arguments, size_t cou
 /* -- PerKey and Hold ------------------------------------------------------------------------- */
 
 PyObject *make_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
-  if (count != 2 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyObject *shared = Py_False, *until = Py_None;
+  bool fits = count == 2;
+  for (Py_ssize_t index = 0; fits && keywords && index < PyTuple_GET_SIZE(keywords); index++) {
+    PyObject *name = PyTuple_GET_ITEM(keywords, index);
+    if (PyUnicode_EqualToUTF8(name, "shared")) shared = arguments[2 + index];
+    else if ((fits = PyUnicode_EqualToUTF8(name, "until"))) until = arguments[2 + index];
+  }
+  if (!fits) return PyObject_Vectorcall(reference, arguments, count, keywords);
   PyObject *per_key = arguments[0];
   PyTypeObject *type = checked(GET(per_key, _hold_), &PyType_Type);
   PyObject *hold = type && !PyErr_Occurred() ? type->tp_alloc(type, 0) : NULL;
   SET(hold, per_key, per_key);
   SET(hold, key, arguments[1]);
-  SET(hold, shared, Py_False);
-  SET(hold, until, Py_None);
+  SET(hold, shared, shared);
+  SET(hold, until, until);
   SET(hold, is_used, Py_False);
   if (PyErr_Occurred()) Py_CLEAR(hold);
   return hold;
 }
 
-/* Return the plain call that the handler serves, or NULL; also if it has a turn to end first. */
-static PyObject *plain_call(void) {
+/* Return the call that the handler serves, or NULL; also if it has a turn to end first. */
+static PyObject *call_without_turn(void) {
   PyObject *variable = CONSTANT("call.scope", SCOPE), *scope = NULL;
   if (PyErr_Occurred() || PyContextVar_Get(variable, NULL, &scope) || !scope) return NULL;
   PyObject *call = scope == Py_None ? Py_None : GET(scope, call);
-  PyObject *method = call == Py_None ? NULL : GET(call, entry);
-  call = method && !IS(method, is_async) && GET(call, turn) == Py_None ? Py_NewRef(call) : NULL;
+  call = call != Py_None && GET(call, turn) == Py_None ? Py_NewRef(call) : NULL;
   Py_DECREF(scope);
   return call;
 }
 
-PyObject *enter_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
-  bool is_plain = count == 1 && !keywords && (PyObject *)Py_TYPE(arguments[0]) == CONSTANT("server.keys.holds", Hold) &&
-                  !IS(arguments[0], is_used) && GET(arguments[0], until) == Py_None;
-  PyObject *call = is_plain ? plain_call() : NULL;
-  PyObject *visit = call ? Py_XNewRef(visit_of(call)) : NULL;
-  PyObject *value = NULL;
-  if (visit && PyTuple_GET_ITEM(visit, 1) == GET(arguments[0], key)) {
-    PyObject *hold = arguments[0], *slots = PyTuple_GET_ITEM(visit, 0), *key = PyTuple_GET_ITEM(visit, 1);
-    Lock *lock = lock_of(slots);
-    PyObject *values = lock ? PyDict_GetItemWithError(GET(slots, values), GET(hold, per_key)) : NULL;
-    PyObject *entry = values ? PyDict_GetItemWithError(GET(values, by_key), key) : NULL;
-    bool is_free = entry && !IS(entry, busy) && !PyDict_Size(GET(entry, holders)) && visit_of(call);
-    if (is_free && !PyDict_SetItem(GET(entry, holders), call, hold)) {
-      SET(hold, is_used, Py_True);
-      SET(hold, call, call);
-      SET(hold, user, call);
-      SET(hold, slots, slots);
-      SET(hold, entry, entry);
-      DO(move_to_end, GET(values, by_key), key);
-      value = result_of(GET(entry, value));
-    }
-    if (lock) unlock(lock);
+static bool is_free(PyObject *entry, PyObject *hold, PyObject *call, PyObject *user) {
+  PyObject *holders = GET(entry, holders);
+  if (IS(entry, busy) || !PyDict_Size(holders)) return !IS(entry, busy);
+  return user != call && IS(hold, shared) && IS(entry, is_shared) && !PyDict_Size(GET(entry, waiters)) &&
+         !PyDict_Contains(holders, call) && !PyDict_Contains(holders, user);
+}
+
+/* Return whether the hold has become a holder; if not, nothing has changed. */
+static bool take(PyObject *hold, bool blocks) {
+  PyObject *call = IS(hold, is_used) ? NULL : call_without_turn();
+  PyObject *method = call ? GET(call, entry) : NULL, *user = NULL;
+  PyObject *visit = call && !(blocks && IS(method, is_async)) ? Py_XNewRef(visit_of(call)) : NULL;
+  if (visit && PyTuple_GET_ITEM(visit, 1) == GET(hold, key)) {
+    PyObject *stream = blocks ? NULL : ATTRIBUTE(call, stream);
+    bool has_tasks = stream && (stream != Py_None || GET(hold, until) != Py_None);
+    user = has_tasks ? call_function(constant("asyncio", SITE(current_task)), Py_None, NULL) : result_of(call);
+    Py_XDECREF(stream);
   }
+  PyObject *slots = user ? PyTuple_GET_ITEM(visit, 0) : NULL;
+  Lock *lock = user ? lock_of(slots) : NULL;
+  PyObject *values = lock ? PyDict_GetItemWithError(GET(slots, values), GET(hold, per_key)) : NULL;
+  PyObject *entry = values ? PyDict_GetItemWithError(GET(values, by_key), GET(hold, key)) : NULL;
+  bool is_taken = entry && is_free(entry, hold, call, user) && visit_of(call) &&
+                  !PyDict_SetItem(GET(entry, holders), user, hold);
+  if (is_taken) {
+    SET(hold, is_used, Py_True);
+    SET(hold, has_watched, Py_False);
+    SET(hold, call, call);
+    SET(hold, user, user);
+    SET(hold, slots, slots);
+    SET(hold, entry, entry);
+    SET(hold, loads, GET(entry, loads));
+    SET(entry, is_shared, GET(hold, shared));
+    DO(move_to_end, GET(values, by_key), GET(hold, key));
+  }
+  if (lock) unlock(lock);
+  Py_XDECREF(user);
   Py_XDECREF(visit);
   Py_XDECREF(call);
-  return value || PyErr_Occurred() ? value : PyObject_Vectorcall(reference, arguments, count, keywords);
+  return is_taken;
+}
+
+PyObject *take_if_free(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  bool is_taken = count == 2 && !keywords && take(arguments[0], arguments[1] == Py_True);
+  if (is_taken || PyErr_Occurred()) return result_of(Py_True);
+  return PyObject_Vectorcall(reference, arguments, count, keywords);
+}
+
+PyObject *enter_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  bool is_plain = count == 1 && !keywords && (PyObject *)Py_TYPE(arguments[0]) == CONSTANT("server.keys.holds", Hold) &&
+                  GET(arguments[0], until) == Py_None;
+  PyObject *entry = is_plain && take(arguments[0], true) ? GET(arguments[0], entry) : NULL;
+  if (entry) return result_of(GET(entry, value));
+  return PyErr_Occurred() ? NULL : PyObject_Vectorcall(reference, arguments, count, keywords);
 }
 
 PyObject *release_hold(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {

@@ -801,8 +801,12 @@ def encode_error(
 
 def encode_stream_frame(meta: StreamFrameMeta, data: bytes) -> Frame:
     """Return one STRM frame. Any thread."""
-    encoded = meta.SerializeToString()
-    start = _pack_header(STREAM_MAGIC, len(encoded) + len(data), len(encoded)) + encoded
+    return stream_frame_of(meta.SerializeToString(), data)
+
+
+def stream_frame_of(meta: bytes, data: bytes) -> Frame:
+    """Do `encode_stream_frame` with a meta that is serialized."""
+    start = _pack_header(STREAM_MAGIC, len(meta) + len(data), len(meta)) + meta
     return start + data if len(data) < LONG_BYTES else Pieces(start, data)
 
 

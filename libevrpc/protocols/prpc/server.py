@@ -63,7 +63,7 @@ from libevrpc.protocols.prpc.extensions import (
     read_oneway,
 )
 from libevrpc.protocols.prpc.meta import RpcMeta, StreamFrameMeta
-from libevrpc.protocols.prpc.streams import CLOSE, DATA, FEEDBACK, RST, PrpcEngine, StreamState
+from libevrpc.protocols.prpc.streams import CLOSE, FEEDBACK, RST, PrpcEngine, StreamState
 from libevrpc.protocols.windows import Windows
 
 HELD_END_S = 0.1
@@ -285,7 +285,7 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         if stream.connected:
             self.emit(stream, CLOSE, bytes(frame), has_reply=True)
         elif isinstance(outcome, RpcError) or not stream.accepted:
-            self.emit(stream, DATA, bytes(frame))
+            self.emit_data(stream, bytes(frame))
         else:  # a raw stream begins with the reply
             self._connect(stream, frame)
             return
@@ -327,7 +327,7 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         settings = stream_settings(stream.id, stream.streams)
         if stream.streams.requests:
             self.take_over_window(stream, settings)
-        self.emit(stream, DATA, bytes(with_fields(reply, RpcMeta(stream_settings=settings))))
+        self.emit_data(stream, bytes(with_fields(reply, RpcMeta(stream_settings=settings))))
         stream.connected = True
         self.send_held(stream)
         if stream.ended:
@@ -336,7 +336,7 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
     def send_data(self, stream: _Stream, data: bytes) -> None:
         """See `PrpcEngine`."""
         if stream.connected:
-            self.emit(stream, DATA, data)
+            self.emit_data(stream, data)
         else:
             stream.early.append(data)
 

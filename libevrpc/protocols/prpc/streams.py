@@ -31,6 +31,7 @@ from libevrpc.protocols.prpc.codec import (
     PrpcDecoder,
     StreamFrame,
     encode_stream_frame,
+    stream_frame_of,
 )
 from libevrpc.protocols.prpc.extensions import FEATURES
 from libevrpc.protocols.prpc.meta import StreamFrameMeta, StreamSettings
@@ -74,7 +75,7 @@ class StreamState:
         report_bytes: how much `taken` grows between two feedbacks.
         unread: messages that the program has not taken.
         cost_bytes: what each message counts beside its length; 0 in a raw stream.
-        data_meta: that of its last plain message, which the next one needs too.
+        data_meta: the serialized meta of its messages; empty until the first.
     """
 
     id: int
@@ -100,15 +101,21 @@ class StreamState:
     report_bytes: int = update_bytes(WINDOW_BYTES)
     unread: int = 0
     cost_bytes: int = field(init=False)
-    data_meta: StreamFrameMeta | None = None
+    data_meta: bytes = b""
 
     def __post_init__(self) -> None:
         self.cost_bytes = 0 if self.streams == UNARY else MESSAGE_COST_BYTES
 
     def take_settings(self, peer: StreamSettings) -> None:
         """Take the settings of the peer's offer or acceptance."""
-        self.peer, self.data_meta = peer, None
+        self.peer, self.data_meta = peer, b""
         self.window_bytes = max(self.window_bytes, peer.window_bytes)
+
+    def meta(self, kind: int, **fields: Any) -> bytes:
+        """Return the serialized meta of a frame that this end sends."""
+        return StreamFrameMeta(
+            stream_id=self.peer.stream_id, source_stream_id=self.id, frame_type=kind, **fields
+        ).SerializeToString()
 
     @property
     def own_window_bytes(self) -> int:
@@ -374,23 +381,22 @@ class PrpcEngine[StateT: StreamState](PrpcSender):
     def send_held(self, stream: StateT) -> None:
         """Send the messages that have waited until the stream was connected."""
         for data in stream.early:
-            self.emit(stream, DATA, data)
+            self.emit_data(stream, data)
         stream.early.clear()
 
     def emit_end(self, stream: StateT) -> None:
         """Send the frame that ends a stream."""
         self.emit(stream, CLOSE if stream.error is None else RST)
 
+    def emit_data(self, stream: StreamState, data: bytes) -> None:
+        """Send a plain DATA frame."""
+        meta = stream.data_meta = stream.data_meta or stream.meta(DATA)
+        self.send_in_order(stream.queue_key, stream_frame_of(meta, data), stream.sent > 0)
+
     def emit(self, stream: StreamState, kind: int, data: bytes = b"", **fields: Any) -> None:
-        """Send a frame of a stream, with further `fields` in its meta."""
-        is_plain = kind == DATA and not fields
-        meta = (stream.data_meta if is_plain else None) or StreamFrameMeta(
-            stream_id=stream.peer.stream_id, source_stream_id=stream.id, frame_type=kind, **fields
-        )
-        if is_plain:
-            stream.data_meta = meta
-        frame = encode_stream_frame(meta, data)
+        """Send any other frame of a stream, with further `fields` in its meta."""
+        frame = stream_frame_of(stream.meta(kind, **fields), data)
         if kind == FEEDBACK and "initial_fields" not in fields:  # it concerns the other direction
             self.output.append(frame)
         else:
-            self.send_in_order(stream.queue_key, frame, is_plain and stream.sent > 0)
+            self.send_in_order(stream.queue_key, frame, False)

@@ -46,8 +46,8 @@ class Hold[Value]:
         earlier: the call's turn before this one, as after a block within its own.
         user: its key among the holders: its call, or its task if that call is a stream or may
             wait for a change. So one task of such a call can wait while another changes the value.
-        loads: those of its entry when it has read the value.
-        has_watched: it has waited for a change. It is not set for a hold without `until`.
+        loads: those of its entry when it has become a holder.
+        has_watched: it has waited for a change.
     """
 
     __slots__ = (
@@ -86,38 +86,39 @@ class Hold[Value]:
     def __enter__(self) -> Value:
         if self.until is not None:
             raise UsageError("hold(until=...) would keep a thread: write `async with`")
-        if not self._take_if_free(True):
+        if not self.take_if_free(True):
             woken = threading.Event()
             with self._waiting(woken.set, self._may_clean_up):
                 woken.wait()
-        return self._begin(self._read())
+        try:
+            return self._begin(self._read())
+        except BaseException:
+            self._leave()
+            raise
 
     async def __aenter__(self) -> Value:
-        if not self._take_if_free(False):
+        if not self.take_if_free(False):
             await self._wait()
-        if (until := self.until) is None:
-            return self._begin(self._read())
-        call, self.has_watched = self.call, False
         try:
-            while True:
-                self.loads = self.entry.loads
-                if type(answer := until(value := self._read())) is CoroutineType:
-                    answer.close()
-                    raise UsageError("until takes a plain function of the value, not an async one")
-                if answer:
-                    return self._begin(value)
+            value, until = self._read(), self.until
+            while until is not None and not (answer := until(value)):
                 await self._watch()
                 if self._error is not None:
                     raise self._error.with_traceback(self.entry.trace)
+                value = self._read()
+            if until is not None and type(answer) is CoroutineType:
+                answer.close()
+                raise UsageError("until takes a plain function of the value, not an async one")
+            return self._begin(value)
         except BaseException:
             self._error = None
             self._leave()
             raise
         finally:
-            if self.has_watched and call.stream is None:  # It goes on as a short call.
-                call.started_s = monotonic_s()  # Its wait was no load.
+            if self.has_watched and self.call.stream is None:  # It goes on as a short call.
+                self.call.started_s = monotonic_s()  # Its wait was no load.
                 with self.slots.lock:
-                    self.slots.unfollow(call, self.entry.slot)
+                    self.slots.unfollow(self.call, self.entry.slot)
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         call = self.call
@@ -138,7 +139,7 @@ class Hold[Value]:
             _ended[loop].append(self)
 
     def _read(self) -> Value:
-        """Return the value, which the call holds now; or give it up, and raise."""
+        """Return the value, which the call holds now."""
         return self.entry.value  # type: ignore[no-any-return]
 
     def _begin(self, value: Value) -> Value:
@@ -192,11 +193,14 @@ class Hold[Value]:
 
     def wake(self, error: BaseException | None) -> None:
         """See `Holder`."""
-        if error is not None and self._error is None:
+        if error is None:
+            self.loads = self.entry.loads
+        elif self._error is None:
             self._error = error
         self._wake()
 
-    def _take_if_free(self, blocks: bool) -> bool:
+    @accelerated
+    def take_if_free(self, blocks: bool) -> bool:
         """Check the call, and hold the value if it is in memory and needs no wait."""
         call, slots, key = _call_of(self.key, "hold")
         if blocks and call.entry.is_async and call.thread == get_ident():
@@ -205,7 +209,7 @@ class Hold[Value]:
             raise UsageError("each `with` needs a hold() of its own")
         if (turn := call.turn) is not None:
             turn.release()
-        self.is_used = True
+        self.is_used, self.has_watched = True, False
         self.call = call
         self.slots = slots
         has_tasks = not blocks and (call.stream is not None or self.until is not None)
@@ -215,13 +219,12 @@ class Hold[Value]:
             entry: Entry | None = values.by_key.get(key)
             if entry is None or entry.busy or call.visit is None:
                 return False
-            if entry.holders:
-                is_shared = self.shared and entry.last_holder.shared
-                if entry.waiters or not is_shared or self._nests(entry):
-                    return False
-            entry.holders[self.user] = self
+            may_join = self.shared and entry.is_shared and not entry.waiters
+            if entry.holders and (not may_join or self._nests(entry)):
+                return False
+            entry.holders[self.user], entry.is_shared = self, self.shared
+            self.entry, self.loads = entry, entry.loads
             values.by_key.move_to_end(key)
-        self.entry = entry
         return True
 
     def _nests(self, entry: Entry) -> bool:
@@ -278,8 +281,10 @@ class Hold[Value]:
         if fence == UNOWNED and not slots.spill:
             raise RpcError(StatusCode.FAILED_PRECONDITION, slots.why_unowned)
         values = slots.values[self.per_key]
-        if (known := values.by_key.get(key)) and (self._nests(known) or self.user in known.waiters):
-            raise UsageError("this call holds its key already, and holds do not nest")
+        if (known := values.by_key.get(key)) is not None:
+            if self._nests(known) or self.user in known.waiters:
+                raise UsageError("this call holds its key already, and holds do not nest")
+            self.entry = known  # for `wake`, which may be called at once
         self.entry = values.enqueue(key, slot, fence, self.user, self)
 
     def _watch(self) -> Waiter:
@@ -310,38 +315,23 @@ class CommittedHold[Value](Hold[Value]):
         is_open: the block of an exclusive hold is running. A task from within it may outlive it.
     """
 
-    __slots__ = ("_is_last", "_outer", "is_open")
-
-    def _read(self) -> Value:
-        entry = self.entry
-        try:
-            with self.slots.lock:
-                if entry.busy or not entry.is_kept:  # A commit has failed since its turn came.
-                    raise RpcError(*DROPPED)
-                self.loads = entry.loads
-            return self._value()
-        except BaseException:
-            self._leave()
-            raise
+    __slots__ = ("_outer", "is_open")
 
     def _begin(self, value: Value) -> Value:
-        if self.shared:  # It may send messages within its block.
-            with self.slots.lock:
-                entry = self.entry
-                # The commit that has woken a hold has checked the fence during its wait.
-                is_woken = self.until is not None and self.has_watched
-                if not is_woken or entry.loads != self.loads or entry in entry.values.changed:
-                    self._wait_for_commit(False)
-                last = entry.last_holder
-                self._is_last = last is self or getattr(last, "until", None) is None
-        else:
+        entry = self.entry
+        # The commit that has woken a hold has checked the fence during its wait. This is read
+        # before `loads`, since a failed commit raises that first.
+        is_committed = self.has_watched and entry not in entry.values.changed
+        if entry.loads != self.loads:  # A commit has failed since its turn came.
+            raise RpcError(*DROPPED)
+        if not self.shared:
             outer = CHANGING.get()
             self.is_open, self._outer = True, outer if outer and outer.is_open else None
             CHANGING.set(self)
+        elif not is_committed:  # It may send messages within its block.
+            with self.slots.lock:
+                self._wait_for_commit(False)
         return value
-
-    def _value(self) -> Value:
-        return self.entry.value  # type: ignore[no-any-return]
 
     def _end(self, has_failed: bool) -> None:
         with self.slots.lock:
@@ -396,50 +386,54 @@ class StoredHold[Value](CommittedHold[Value]):
             raise UsageError("call_later() after delete(): a deleted key has no timers")
         self._timers = with_timer(self._timers, self.key, method, due_us)
 
-    def _value(self) -> Value:
+    def _read(self) -> Value:
         entry: Any = self.entry
-        self._was_cancelled = self.call.cancelled
-        self._timers = entry.timers
-        if (run := self.call.timer) is not None and run.per_key is self.per_key:
-            run.check(self.call, entry)
+        if (decoded := entry.value) is None or not (self.shared or decoded.is_checked):
+            decoded = entry.values.decoded(entry, self.loads)
+        self._decoded = decoded
+        return decoded.value  # type: ignore[no-any-return]
+
+    def _begin(self, value: Value) -> Value:
+        call = self.call
+        self._was_cancelled, self._timers = call.cancelled, self.entry.timers
+        if (run := call.timer) is not None and run.per_key is self.per_key:
+            run.check(call, self.entry)
             if not (self.shared or run.is_taken):
                 self.set_timer(run.method, None)
-        if not (self.shared or entry.value is None or entry.value.is_checked):
-            entry.value = None
-        self._decoded = entry.value or entry.values.decoded(entry, self.loads)
-        return self._decoded.value  # type: ignore[no-any-return]
+        return super()._begin(value)
 
     def _end(self, has_failed: bool) -> None:
-        entry: Any = self.entry
-        decoded, data = self._decoded, None
+        data = None
         try:
             if not has_failed:
-                if self.call.cancelled and not self._was_cancelled:  # It may have stopped half-way.
-                    raise self.call.cancel_error()
-                data = self._checked() if self.shared else self._written()
+                data = self._written()
         finally:
             with self.slots.lock:
                 self._keep_turn()
-                is_current = entry.value is decoded and entry.loads == self.loads
-                if is_current and data is None:
-                    entry.value = None
-                if not self.shared:
-                    entry.is_deleted = False
-                    self._close(is_current and data is not None and self._apply(data))
-
-    def _checked(self) -> bytes:
-        """Return the JSON after a shared hold; raise UsageError if the value has changed."""
-        decoded = self._decoded
-        # Of the many holds that one change wakes, only the last writes the whole value.
-        decoded.is_checked = self._is_last
-        if self._is_last and self._written() != decoded.data:
-            raise UsageError(_CHANGED_WHILE_SHARED)
-        return decoded.data  # type: ignore[no-any-return]
+                if data is None or not self.shared:
+                    entry = self.entry
+                    is_current = entry.value is self._decoded and entry.loads == self.loads
+                    if is_current and data is None:
+                        entry.value = None
+                    if not self.shared:
+                        entry.is_deleted = False
+                        self._close(is_current and data is not None and self._apply(data))
 
     def _written(self) -> bytes:
+        """Return the JSON after the block; raise if the block has to be undone."""
         entry: Any = self.entry
         decoded = self._decoded
-        return b"" if entry.is_deleted else entry.values.written(decoded.value, decoded.unknown)
+        if self.call.cancelled and not self._was_cancelled:  # It may have stopped half-way.
+            raise self.call.cancel_error()
+        # Of the many holds that one change wakes, only the last writes the whole value.
+        if self.has_watched and len(entry.holders) > 1:
+            decoded.is_checked = False
+            return decoded.data  # type: ignore[no-any-return]
+        data = b"" if entry.is_deleted else entry.values.written(decoded.value, decoded.unknown)
+        if self.shared and data != decoded.data:
+            raise UsageError(_CHANGED_WHILE_SHARED)
+        decoded.is_checked = True
+        return data
 
     def _apply(self, data: bytes) -> bool:
         """Keep the result of an exclusive hold; return whether it is a change. Under the lock."""

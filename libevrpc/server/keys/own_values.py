@@ -147,7 +147,7 @@ class OwnValues(Values):
                 else:
                     self._wait_for_turn(entry)
                 return
-            entry.holders[turn] = turn
+            entry.holders[turn], entry.is_shared = turn, turn.shared
         self._run_save(entry, turn)
 
     def _run_save(self, entry: Entry, turn: _SaveTurn) -> None:

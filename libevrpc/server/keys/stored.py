@@ -10,7 +10,7 @@ from libevrpc.server.keys.database import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from libevrpc.server.keys.slots import Slots
 from libevrpc.server.keys.store import Store
 from libevrpc.server.keys.stored_type import StoredType, StoredValueError
-from libevrpc.server.keys.values import DROP_COST, Entry, Holder, Values
+from libevrpc.server.keys.values import DROP_COST, DROPPED, Entry, Holder, Values
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -95,8 +95,13 @@ class StoredValues(Values):
 
         Raises:
             StoredValueError: it does not fit its class.
+            RpcError: a commit has failed since then.
         """
         with self.slots.lock:
+            if entry.loads != loads:
+                raise RpcError(*DROPPED)
+            if not entry.is_shared:  # Its holder gets no object that a reader may have changed.
+                entry.value = None
             data = entry.data
             row = (entry.stored if data is None else data) or None
         try:

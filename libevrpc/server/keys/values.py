@@ -46,6 +46,7 @@ class Entry:
 
     Attributes:
         holders, waiters: by their `Hold.user`, the oldest first.
+        is_shared: whether its holders are shared ones, if it has any.
         watchers: the holds that wait for its next change. That turns them into waiters.
         has_news: it was changed, and its watchers are woken after the commit.
         used_s: when its last hold has ended, if its values have an `idle_s`.
@@ -72,6 +73,7 @@ class Entry:
     waiters: OrderedDict[object, Holder]
     watchers: dict[object, Holder]
     value: Any = None
+    is_shared: bool = False
     has_news: bool = False
     used_s: float = 0.0
     is_deleted: bool = False
@@ -89,11 +91,6 @@ class Entry:
     needs_row: bool = False
     is_kept: bool = True
     trace: TracebackType | None = None
-
-    @property
-    def last_holder(self) -> Holder:
-        """The newest of its holders, which are all shared if that one is."""
-        return next(reversed(self.holders.values()))
 
     @property
     def is_free(self) -> bool:
@@ -185,20 +182,18 @@ class Values:
 
     def admit(self, entry: Entry) -> None:
         """Turn the oldest waiters into holders, as far as they can share the value."""
-        while entry.waiters and not entry.busy:
-            call, waiter = next(iter(entry.waiters.items()))
-            if entry.holders and not (waiter.shared and entry.last_holder.shared):
+        holders, waiters = entry.holders, entry.waiters
+        while waiters and not entry.busy:
+            waiter = waiters[user := next(iter(waiters))]
+            if holders and not (waiter.shared and entry.is_shared):
                 return
-            entry.holders[call] = entry.waiters.pop(call)
+            holders[user], entry.is_shared = waiters.pop(user), waiter.shared
             self.by_key.move_to_end(entry.key)
             waiter.wake(None)
 
     def leave(self, entry: Entry, call: object) -> None:
         """End a call's hold of a value, or its wait for that."""
-        if entry.holders and next(reversed(entry.holders)) is call:
-            entry.holders.popitem()  # `pop` would leave a gap, which each `reversed` has to skip.
-        else:
-            entry.holders.pop(call, None)
+        entry.holders.pop(call, None)
         entry.watchers.pop(call, None)
         if entry.waiters:
             entry.waiters.pop(call, None)
