@@ -77,7 +77,7 @@ class Dependency:
 
     Attributes:
         latency: of the calls that have ended, whatever their outcome.
-        untimed: the one-way calls and streams that have ended. Their durations would mislead.
+        untimed: the ended one-way calls, streams and waiters. Their durations would mislead.
     """
 
     __slots__ = ("_failures", "_lock", "latency", "method", "service", "untimed")
@@ -90,7 +90,7 @@ class Dependency:
         self._lock = threading.Lock()
 
     def add_untimed(self) -> None:
-        """Count a one-way call or a stream that has ended."""
+        """Count an ended call that is `untimed`."""
         with self._lock:
             self.untimed += 1
 

@@ -33,8 +33,12 @@ class Counter:
         with self._lists.hold(key) as items:
             return self._counted(items)
 
-    async def add_async(self, key):
-        async with self._lists.hold(key) as items:
+    async def add_async(self, key, timer):
+        """For a key that begins with "later", wait until a timer has added the first item."""
+        if is_later := key.startswith("later"):
+            async with self._lists.hold(key):
+                self._lists.call_later(key, 0.001, timer)
+        async with self._lists.hold(key, until=len if is_later else None) as items:
             return self._counted(items)
 
 
@@ -43,7 +47,7 @@ class Messages(Counter):
         return response(self.add(message.request))
 
     async def Async(self, message):  # noqa: N802
-        return response(await self.add_async(message.request))
+        return response(await self.add_async(message.request, self.add))
 
     def Deferred(self, message, controller):  # noqa: N802
         controller.defer().reply(self.Worker(message))
@@ -68,7 +72,7 @@ class Values:
         return self.counter.add(value)
 
     async def Async(self, value: str) -> str:  # noqa: N802
-        return await self.counter.add_async(value)
+        return await self.counter.add_async(value, self.Worker)
 
     def Deferred(self, value: str, controller) -> str:  # noqa: N802
         controller.defer().reply(self.counter.add(value))
@@ -109,6 +113,11 @@ def test_a_reply_waits_for_its_commit(way: Way, database):
         assert call.result() == "2"
         select = "SELECT value FROM libevrpc_values WHERE key = ?"
         assert json.loads(operator.execute(select, [key.encode()]).fetchone()[0]) == [0, 0]
+
+
+@over(handlers=("Async", "AsyncStream"))
+def test_a_call_can_wait_for_the_change_of_a_timer(way: Way):
+    assert way.call(f"later {way.protocol} {way.handler}") == "2"
 
 
 @over(handlers=KINDS)

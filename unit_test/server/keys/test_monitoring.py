@@ -14,12 +14,14 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import libevrpc
+from libevrpc import testing
 from libevrpc.balancing.slots import KEY_SLOTS
 from libevrpc.cli.main import main
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import write_secret
 from libevrpc.gen.center_pb2 import Digest, KeyFigures
 from libevrpc.server.keys.slots import KeyCount
+from libevrpc.server.server import parts_of
 from unit_test.support.fleets import KEYS, Counter, Fleet, counting, keys_of, owners_among
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -291,6 +293,18 @@ def test_a_wait_for_a_change_makes_no_service_slow(monkeypatch, how, kinds):
                 call.cancel()
             wait_until(lambda: not server.statistics().in_flight)
             assert kinds_after(20.0, 30) == kinds
+
+
+@pytest.mark.parametrize(("how", "is_counted"), [("until", False), ("sleep", True)])
+def test_a_wait_for_a_change_that_expires_is_no_trouble_for_its_caller(how, is_counted):
+    class Front:
+        def ask(self):
+            polls.client.call("Polls.poll", "ada", how, timeout_s=0.3)
+
+    with testing.serve(Polls()) as polls, testing.serve(Front()) as front:
+        assert front.client.future("Front.ask").exception().origin == "Polls.poll"
+        [counts] = parts_of(front.server).policy.dependencies["Front"].values()
+    assert (sum(counts.latency.counts), counts.untimed) == (is_counted, not is_counted)
 
 
 @libevrpc.service(key="user")
