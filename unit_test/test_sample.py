@@ -40,6 +40,9 @@ def test_other_branch(): parse_endpoint("[::1]:1")
 def test_skipped(): pytest.skip("it needs the data plane")
 @pytest.mark.each_python
 def test_interpreter(): pass
+@pytest.mark.thinned
+@pytest.mark.parametrize("case", "abcde")
+def test_long(case): parse_endpoint("127.0.0.1:" + "1" * "-abcde".index(case))
 """
 
 
@@ -58,7 +61,7 @@ def test_a_recorded_run_chooses_the_sample_of_the_next(tmp_path):
         }
         return subprocess.check_output([*words, tmp_path / "test_it.py"], **options)
 
-    run(RECORD)
+    assert re.findall(r"test_long\[(.)] PASSED", run(RECORD)) == ["a", "d"]
     printed = run(SAMPLE)
     left_out = [name for name in re.findall(r"def (\w+)", TESTS) if name not in printed]
     assert left_out == ["test_same_branches"]

@@ -78,6 +78,7 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("side", ["shop", "shop:Shop", "shop.py", "{}/shop.py:Shop"])
+@pytest.mark.thinned
 def test_a_revision_leaves_the_repository_alone(
     run: Any, repository: Path, side: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -178,6 +178,7 @@ def test_everyday_types_always_arrive():
 
 
 @pytest.mark.parametrize("seeds", [SEEDS[:100], pytest.param(SEEDS[100:], marks=pytest.mark.slow)])
+@pytest.mark.thinned
 def test_no_drawn_value_changes(seeds):
     check(seeds)
 

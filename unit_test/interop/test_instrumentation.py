@@ -170,6 +170,7 @@ async def buy() -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
+@pytest.mark.thinned
 def test_one_trace_spans_a_gateway_and_two_services(start, tmp_path, processes):
     def serve(name, **variables):
         flags = "--listen", f"{HOST}:0", "--processes", processes

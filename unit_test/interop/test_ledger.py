@@ -145,6 +145,7 @@ def site(tmp_path: Path, ledger: Any, database_url: str) -> Iterator[Site]:
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.thinned
 def test_a_rolling_restart_loses_nothing(site: Site, database_url: str) -> None:
     with site.traffic() as await_answers:
         for address in site.addresses:
@@ -170,6 +171,7 @@ def freeze(server: Process, database: str) -> None:
 
 
 @pytest.mark.timeout(180)
+@pytest.mark.thinned
 def test_a_frozen_and_a_killed_server_lose_no_payment(site: Site, database_url: str) -> None:
     frozen, killed, last = site.addresses
     direct = site.connect(frozen)

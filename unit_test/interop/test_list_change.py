@@ -108,6 +108,7 @@ def agreed(cluster: Cluster, staying: list[int], leaving: list[int]) -> bool:
     ],
     ids=["replace_then_one_by_one", "grow_and_shrink"],
 )
+@pytest.mark.thinned
 def test_calls_go_on_while_the_list_changes(tmp_path: Path, steps: list[list[int]]) -> None:
     with Cluster(tmp_path) as cluster, ExitStack() as servers:
         epoch = cluster.epoch(cluster.leader())

@@ -91,6 +91,7 @@ def full_pipe() -> Iterator[int]:
 
 
 @pytest.mark.parametrize("name", ["echo", "mprpc_user", "tinyrpc_etcd"])
+@pytest.mark.thinned
 def test_a_sample_that_is_killed_leaves_no_servers_behind(name: str, full_pipe: int) -> None:
     """The others start theirs with the same words. What is printed waits for the end, and there
     for ever, so that the client is there however late we look.
@@ -185,6 +186,7 @@ else:
     ],
     ids=lambda command: command.split()[0],
 )
+@pytest.mark.thinned
 def test_a_server_handles_sigterm_from_its_first_line_on(
     command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

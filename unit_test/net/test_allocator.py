@@ -132,6 +132,7 @@ print(json.dumps(grown))
         ("run", True, 4, {"MALLOC_MMAP_THRESHOLD_": "131072"}, 15),  # less than one message
     ],
 )
+@pytest.mark.thinned
 def test_an_idle_process_keeps_no_more_than_the_manual_says(
     tmp_path, start, has_tls, threads, variables, bound_mib
 ):

@@ -7,6 +7,8 @@ that was skipped, and the tests of the interpreter and of the data plane themsel
 Recording what each test reaches would cost more than the samples save. The quick tests of a file
 run first, so that a sample of the quick tests alone is complete too. Only the process of pytest is
 watched. Without a record, a sample has all tests.
+
+Both kinds of run have only every third case of a test with the mark `thinned`.
 """
 
 import heapq
@@ -15,8 +17,10 @@ import os
 import sys
 import time
 import zlib
+from collections import defaultdict
 from collections.abc import Generator, Mapping
 from functools import cache
+from itertools import count
 from pathlib import Path
 from types import CodeType
 
@@ -132,9 +136,19 @@ def records_in(folder: str) -> dict[str, Record]:
     return found
 
 
+def thin(items: list[pytest.Item]) -> None:
+    """Skip two of each three cases of the tests with the mark `thinned`."""
+    cases = defaultdict(count)
+    for item in items:
+        if item.get_closest_marker("thinned") and next(cases[item.nodeid.partition("[")[0]]) % 3:
+            item.add_marker(pytest.mark.skip("`make test-full` runs all cases of these long tests"))
+
+
 @pytest.hookimpl(wrapper=True)  # around the selection by marks and names
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None]:
     records = records_in(os.environ[SAMPLE]) if SAMPLE in os.environ else {}
+    if IS_RECORDING or records:
+        thin(items)
     for item in items if records else ():
         if item.nodeid not in records or item.nodeid.startswith(WHOLE_FOLDERS):
             item.add_marker("each_python")

@@ -43,6 +43,7 @@ def worst_share(cluster, since_s):
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.thinned
 def test_the_guilty_one_comes_first(world, cluster, seed, record_property):
     fault, draw = faults.FAULTS[seed % len(faults.FAULTS)], cluster.random
     service = draw.choice(list(cluster.services.values()))

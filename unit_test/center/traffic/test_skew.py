@@ -28,6 +28,7 @@ def played(kind, servers, load, span_s, seed=0):
 
 
 @pytest.mark.parametrize("seed", [2, 6, 10])
+@pytest.mark.thinned
 def test_changing_keys_fail_fewer_calls_than_with_fixed_slots_and_come_to_rest(seed):
     row = play_seed(seed)
     assert row["holds"], row
@@ -41,6 +42,7 @@ def test_the_load_is_even_within_a_minute(kind, servers, goal, seed):
 
 
 @pytest.mark.parametrize(("servers", "load"), [(4, 0.8), (100, 0.6)])
+@pytest.mark.thinned
 def test_evenly_used_keys_stay_for_ten_minutes(servers, load):
     assert not played("even", servers, load, 600).moves
 

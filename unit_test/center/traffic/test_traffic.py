@@ -70,6 +70,7 @@ def tally(played, from_s, to_s):
     [(name, 4) for name in AT_USUAL_LOAD]
     + [(name, 2) for name in AT_USUAL_LOAD if name not in WITHOUT_FAULTS],
 )
+@pytest.mark.thinned
 def test_the_defaults_are_no_worse_than_fixed_weights(name, servers):
     seeds = {"long-calls": 20, "restart": 8 if servers == 2 else 1}.get(name, 1)  # the noisy ones
     # So few long calls fail that TOLERANCE is less than one of them. A skip rests on the usual
@@ -119,6 +120,7 @@ def test_a_client_does_not_leave_an_overloaded_server_for_one_that_fails():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", AT_HIGH_LOAD)
+@pytest.mark.thinned
 def test_at_high_load_the_defaults_fail_few_calls(name):
     seeds = range(20 if name == "long-calls-80" else 1)
     for each in compare(SCENARIOS[name], 2, seeds, clients=[50]):
@@ -206,6 +208,7 @@ def test_weights_that_follow_the_load_chase_a_hot_key(monkeypatch):
     ("servers", "routing", "limit"),
     [(2, "plain", 0.05), (4, "plain", 0.05), (4, "keys", 0.1), (4, "xds", 0.1)],
 )
+@pytest.mark.thinned
 def test_a_failing_server_is_avoided_after_10_s_and_back_within_30(
     trouble, clients, servers, routing, limit
 ):
@@ -239,6 +242,7 @@ def test_beside_a_slow_server_the_keyed_p99_is_half_of_that_with_fixed_weights()
     ],
     ids=lambda scenario: scenario.title,
 )
+@pytest.mark.thinned
 def test_equal_healthy_servers_keep_their_keys_for_ten_minutes(scenario):
     assert moved_keys(replace(scenario, duration_s=600)) <= 0.01
 

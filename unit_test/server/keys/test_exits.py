@@ -142,6 +142,7 @@ def end_of(process):
     ],
     ids=["end", "async", "exit", "exception", "late thread", "ended loop", "added later"],
 )
+@pytest.mark.thinned
 def test_the_end_of_a_program_saves(program, tmp_path, code, save, status):
     ended, errors = end_of(program(code, save))
     assert ended == status, errors
@@ -164,6 +165,7 @@ def test_the_end_of_a_program_saves(program, tmp_path, code, save, status):
     ],
     ids=["end", "exit", "stop", "with", "thread", "atexit", "run", "async with", "run_async"],
 )
+@pytest.mark.thinned
 def test_a_loss_shows_in_the_exit_status(program, code, status):
     ended, errors = end_of(program(code, "fails"))
     assert ended == status, errors
@@ -218,6 +220,7 @@ def test_a_second_signal_that_cuts_the_saves_short_is_a_loss(program):
     ("method", "save", "status"),
     [("spawn", "works", 0), ("spawn", "fails", 1), ("fork", "fails", 1), ("fork", "killed", 1)],
 )
+@pytest.mark.thinned
 def test_a_parent_ends_with_the_loss_of_a_child(launch, fleet, method, save, status):
     options = f"--processes 2 --start-method {method} --registry {fleet.target} --drain-s 1"
     command = f"-m libevrpc serve notes:Notes --listen 127.0.0.1:0 {options}".split()
