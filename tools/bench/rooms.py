@@ -1,6 +1,6 @@
 """Measure subscribers and timers: a message to many, a deploy under them, and 100,000 timers.
 
-    make rooms                      # all rows, about six minutes
+    make rooms                      # all rows, about ten minutes
     make rooms ARGS=fan-out
 
 Servers, centers and clients have their default settings, and PostgreSQL its default durability.
@@ -9,12 +9,14 @@ The exit status is 1 if a planned change fails a post, or a subscriber misses or
 
 import argparse
 import asyncio
+import resource
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import count
+from math import ceil
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -50,7 +52,7 @@ def stop(server: Child) -> None:
         raise ServiceError(server.process.log_tail())
 
 
-def fan_out(stack: ExitStack, postgres: Postgres, scale: float) -> int:
+def fan_out(clients: int, stack: ExitStack, postgres: Postgres, scale: float) -> int:
     """Print what one message to all subscribers of a room costs."""
 
     def turn(name: str) -> Figures:
@@ -59,13 +61,15 @@ def fan_out(stack: ExitStack, postgres: Postgres, scale: float) -> int:
         server, client = (100 * (e.processor_s() - s) for e, s in zip(peers[name], before))  # noqa: B905
         return {"server": server, "client": client, "both": server + client}
 
-    peers, rooms = {}, ["lobby"] * round(1000 * scale)
+    peers, rooms, clients = {}, ["lobby"] * round(1000 * scale), ceil(clients * scale)
     for name in SIDES:
         server = serve(stack, name, database=postgres.new_database())
-        peers[name] = server, Child(stack, "rooms_peers.subscribe", name, server.address, rooms)
+        subscribers = name, server.address, rooms, clients
+        peers[name] = server, Child(stack, "rooms_peers.subscribe", *subscribers)
         peers[name][1].ask("post_to_all", TEXT, HISTORY_MAX)
     rounds = Rounds(9, peers, turn)
     caption = f"CPU time of one message to {len(rooms):,} subscribers, in milliseconds."
+    caption += f" Connections: {clients:,}."
     print_head(caption, ["Side"], ["Server", "Client", "Ratio of the servers", "Ratio of the sums"])
     for name, title in SIDES.items():
         ratios = (f"{rounds.ratio(name, RIVAL, each):.2f}" for each in ("server", "both"))
@@ -183,7 +187,8 @@ def timers(stack: ExitStack, postgres: Postgres, scale: float) -> int:
 
 
 ROWS: dict[str, Callable[[ExitStack, Postgres, float], int]] = {
-    "fan-out": fan_out,
+    "fan-out": partial(fan_out, 1),
+    "connections": partial(fan_out, 1000),
     "deploy": deploy,
     "timers": timers,
 }
@@ -197,6 +202,8 @@ def main() -> int:
     given, wrong = parser.parse_args(), 0
     if POSTGRES is None:
         parser.error("PostgreSQL is missing: run `sudo make services`")
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(files_max, 65_536), files_max))
     with TemporaryDirectory() as folder, Postgres(Path(folder, "log"), fsync=True) as postgres:
         keep_compiled(Path(folder))
         for row in given.rows or ROWS:

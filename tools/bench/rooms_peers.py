@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import cycle
 from typing import Any
 
 import uvloop
@@ -18,6 +19,9 @@ from libevrpc import PerKey, RpcError, aio
 
 RIVAL = "grpc.aio"
 HISTORY_MAX = 100
+
+type _Post = Callable[[str, str], Awaitable[object]]
+type _Follow = Callable[[str, int], AsyncIterator[Any]]
 
 
 @dataclass
@@ -116,40 +120,42 @@ async def _serve_rival() -> None:
     await server.wait_for_termination()
 
 
-class Gateway:
-    """One client with many subscribers, which resume after any error. It takes orders."""
+def _connect(name: str, target: str) -> tuple[_Post, _Follow]:
+    """Return the two methods of a client with a connection of its own."""
+    if name != RIVAL:
+        rooms = aio.RpcClient(target).proxy(Rooms)
+        return rooms.post, rooms.follow
+    import grpc
 
-    def __init__(self, name: str, target: str, rooms: list[str]) -> None:
+    channel = grpc.aio.insecure_channel(target, [("grpc.use_local_subchannel_pool", 1)])
+    post: Any = channel.unary_unary("/Rooms/post")
+    follow: Any = channel.unary_stream("/Rooms/follow", None, Text.FromString)
+    return lambda room, text: post(f"{room} {text}".encode()), lambda room, _: follow(room.encode())
+
+
+class Gateway:
+    """Clients with many subscribers, which resume after any error. It takes orders."""
+
+    def __init__(self, name: str, target: str, rooms: list[str], clients: int = 1) -> None:
         self._loop = uvloop.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
         self._seen: list[tuple[str, list[Any]]] = [(room, []) for room in rooms]
         self._received = self._wanted = self._resumed = 0
-        self._run(self._connect(name, target))
+        self._run(self._begin(name, target, clients))
 
     def _run(self, steps: Any) -> Any:
         return asyncio.run_coroutine_threadsafe(steps, self._loop).result()
 
-    async def _connect(self, name: str, target: str) -> None:
-        self._post: Callable[[str, str], Awaitable[object]]
-        self._follow: Callable[[str, int], AsyncIterator[Any]]
-        if name == RIVAL:
-            import grpc
+    async def _begin(self, name: str, target: str, clients: int) -> None:
+        posts, follows = zip(*(_connect(name, target) for _ in range(clients)), strict=True)
+        self._post, self._all_have = posts[0], asyncio.Event()
+        subscribers = zip(cycle(follows), self._seen)
+        self._tasks = [asyncio.create_task(self._subscribe(f, *each)) for f, each in subscribers]
 
-            channel = grpc.aio.insecure_channel(target)
-            post: Any = channel.unary_unary("/Rooms/post")
-            follow: Any = channel.unary_stream("/Rooms/follow", None, Text.FromString)
-            self._post = lambda room, text: post(f"{room} {text}".encode())
-            self._follow = lambda room, seen: follow(room.encode())
-        else:
-            rooms = aio.RpcClient(target).proxy(Rooms)
-            self._post, self._follow = rooms.post, rooms.follow
-        self._all_have = asyncio.Event()
-        self._tasks = [asyncio.create_task(self._subscribe(*each)) for each in self._seen]
-
-    async def _subscribe(self, room: str, seen: list[Any]) -> None:
+    async def _subscribe(self, follow: _Follow, room: str, seen: list[Any]) -> None:
         while True:
             with suppress(RpcError):
-                async for text in self._follow(room, len(seen)):
+                async for text in follow(room, len(seen)):
                     seen.append(text)
                     self._received += 1
                     if self._received == self._wanted:

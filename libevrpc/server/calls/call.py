@@ -357,7 +357,7 @@ class ServerCall(CallCore):
         failure_replaced: an interceptor has replaced the controller's failure by a response.
         was_postponed: it has waited for its caller to read, or for its key, which is no load.
         is_forwarded: it has gone to the owner of its key, whose outcome it passes on.
-        follows, is_waiter: it has been among a key's followers; it has waited for a change.
+        is_waiter: it has waited for a change.
         has_held: it is a stream that has held a value, and so may have to clean up.
         timer: the `Run` of a timer, if that has made the call.
         expired_at_caller: its caller has reported that its deadline has passed.
@@ -383,7 +383,7 @@ class ServerCall(CallCore):
     run_over = False
     was_postponed = False
     is_forwarded = False
-    follows = is_waiter = has_held = False
+    is_waiter = has_held = False
     timer: Any = None
     expired_at_caller = False
     missed_deadline = False

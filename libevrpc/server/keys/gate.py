@@ -249,7 +249,7 @@ def end_visit(call: ServerCall) -> None:
         slots, _, slot, _ = call.visit
         call.visit = None
         slots.visits[slot] -= 1
-        if call.follows:
+        if slots.followers:
             slots.unfollow(call, slot)
 
 

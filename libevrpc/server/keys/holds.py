@@ -52,6 +52,7 @@ class Hold[Value]:
 
     __slots__ = (
         "_error",
+        "_is_last",
         "_wake",
         "call",
         "earlier",
@@ -80,6 +81,7 @@ class Hold[Value]:
     earlier: Hold[Any] | None
     user: object
     _error: BaseException | None
+    _is_last: bool  # No other hold waited when it was woken.
     _wake: Callable[[], object]
 
     @accelerated
@@ -194,7 +196,7 @@ class Hold[Value]:
     def wake(self, error: BaseException | None) -> None:
         """See `Holder`."""
         if error is None:
-            self.loads = self.entry.loads
+            self.loads, self._is_last = self.entry.loads, not self.entry.waiters
         elif self._error is None:
             self._error = error
         self._wake()
@@ -296,7 +298,9 @@ class Hold[Value]:
         waiter = waiter_class()()
         self._wake, self._error, self.has_watched = waiter.wake, None, True
         with slots.lock:
-            may_wait = slots.follow(call) and not slots.is_stopping
+            # A stream has followed its key since its start.
+            follows = slots.follow(call) if call.stream is None else call.visit is not None
+            may_wait = follows and not slots.is_stopping
             entry.values.leave(entry, self.user)
             if entry.loads == self.loads:
                 entry.watchers[self.user] = self
@@ -388,17 +392,18 @@ class StoredHold[Value](CommittedHold[Value]):
 
     def _read(self) -> Value:
         entry: Any = self.entry
+        if (run := self.call.timer) is not None and run.per_key is self.per_key:
+            run.check(self.call, entry)
         if (decoded := entry.value) is None or not (self.shared or decoded.is_checked):
             decoded = entry.values.decoded(entry, self.loads)
         self._decoded = decoded
         return decoded.value  # type: ignore[no-any-return]
 
     def _begin(self, value: Value) -> Value:
-        call = self.call
-        self._was_cancelled, self._timers = call.cancelled, self.entry.timers
-        if (run := call.timer) is not None and run.per_key is self.per_key:
-            run.check(call, self.entry)
-            if not (self.shared or run.is_taken):
+        self._was_cancelled = self.call.cancelled
+        if not self.shared:
+            self._timers, run = self.entry.timers, self.call.timer
+            if run is not None and run.per_key is self.per_key and not run.is_taken:
                 self.set_timer(run.method, None)
         return super()._begin(value)
 
@@ -426,7 +431,7 @@ class StoredHold[Value](CommittedHold[Value]):
         if self.call.cancelled and not self._was_cancelled:  # It may have stopped half-way.
             raise self.call.cancel_error()
         # Of the many holds that one change wakes, only the last writes the whole value.
-        if self.has_watched and len(entry.holders) > 1:
+        if self.has_watched and self.shared and not self._is_last:
             decoded.is_checked = False
             return decoded.data  # type: ignore[no-any-return]
         data = b"" if entry.is_deleted else entry.values.written(decoded.value, decoded.unknown)

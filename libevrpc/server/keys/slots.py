@@ -134,7 +134,6 @@ class Slots:
         _, key, slot, _ = call.visit
         if slot in self.ending or not self.fences[slot]:
             return False
-        call.follows = True
         self.followers.setdefault(slot, {})[call] = key
         return True
 

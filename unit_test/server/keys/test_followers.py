@@ -118,6 +118,7 @@ class Rooms:
     async def scribble(self, room: str) -> None:
         async with self.texts.hold(room, shared=True, until=self._beyond(0)) as texts:
             texts.append("scribble")
+        await asyncio.sleep(0)  # So it is still a holder in the blocks of the others.
 
     async def misuse(self, room: str, how: str) -> None:
         async def is_ready(texts):

@@ -209,6 +209,16 @@ def test_a_timer_that_is_cancelled_while_it_waits_for_a_worker_does_not_begin(st
 
 
 @on_sqlite
+def test_a_timer_that_waits_for_a_change_ends_when_it_is_replaced_or_cancelled(start):
+    clocks = start()
+    for count in 1, 2:
+        clocks.proxy.set("ada", 0, "_wait")
+        wait_until(lambda: len(clocks.runs) == count)  # noqa: B023
+    clocks.proxy.set("ada", None, "_wait")
+    wait_until(lambda: not calls_of(clocks))
+
+
+@on_sqlite
 def test_a_timer_that_waits_for_a_change_begins_once(start, pending):
     clocks = start()
     clocks.proxy.set("ada", 0, "_wait")
