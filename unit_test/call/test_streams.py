@@ -353,15 +353,15 @@ def test_a_message_that_is_sent_while_its_try_is_refused_reaches_the_next_try(
     has_room, is_retried, was_put = (threading.Event() for _ in range(3))
     offers = []
 
-    def put_late(stream, data):
+    def put_late(stream, *message):
         if has_room.is_set():
-            put(stream, data)
+            put(stream, *message)
             return
         has_room.set()
         stream._lock.release()  # noqa: SLF001 - the loop may need it before it reads the refusal
         assert is_retried.wait(WAIT_S)
         stream._lock.acquire()  # noqa: SLF001
-        put(stream, data)
+        put(stream, *message)
         was_put.set()
 
     def note_offer(stream, *arguments):
