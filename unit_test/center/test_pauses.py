@@ -61,7 +61,7 @@ def test_waiting_clients_leave_no_cycles(tmp_path, garbage):
     peer_port, port = free_ports(2)
     (tmp_path / "list").write_text(f"1 127.0.0.1 {peer_port} {port}\n")
     with CenterNode(1, tmp_path / "list", data_dir=tmp_path / "data", in_process=True) as node:
-        wait_until(lambda: node.status().map_epoch)
+        wait_until(lambda: node.status(WAIT_S).map_epoch)
         held = ClusterMap.decode(ask(node.address, "Pull", PullRequest(), PullResponse, WAIT_S).map)
         pull = PullRequest(service="S", cluster_id=held.cluster_id, epoch=1, version=held.version)
         garbage.begin()
@@ -84,7 +84,7 @@ def test_xds_streams_leave_no_cycles(tmp_path, garbage):
     node = CenterNode(1, tmp_path / "list", data_dir=tmp_path / "data", in_process=True, xds=True)
     with node, ExitStack() as servers:
         servers.callback(named_server("one", node.target).stop)
-        wait_until(lambda: node.status().servers)
+        wait_until(lambda: node.status(WAIT_S).servers)
         garbage.begin()
         for number in range(CLIENTS):
             with AdsStream(node.address) as stream:
