@@ -13,6 +13,7 @@ import threading
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc
 import psutil
@@ -23,7 +24,7 @@ from launch.process import HOST, free_ports, wait_until
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer
 from libevrpc.cli.main import main
 from unit_test.cli.test_serve import ANY_PORT, call, start  # noqa: F401 - `start` is a fixture
-from unit_test.support.fleets import Fleet
+from unit_test.support.fleets import Fleet, owners_among
 from unit_test.support.pages import get
 from unit_test.support.rpc import WAIT_S
 
@@ -49,6 +50,9 @@ class Counts:
     def _save(self, key, value):
         threading.Event().wait(0.5)
         Path(f"saved {key}").touch()
+
+    def where(self, key: int) -> int:
+        return libevrpc.process_index()
 
     def touch(self, key: int) -> None:
         with self._values.hold(key):
@@ -515,7 +519,14 @@ def test_a_child_that_still_saves_its_keys_is_not_cut_short(serve, tmp_path):
         flags = "--drain-s", "0", "--registry", fleet.target
         program = serve(*flags, setup=setup, target="model:Counts").listening()
         client = fleet.client()
-        for key in range(300):
+
+        def where(key):
+            with contextlib.suppress(RpcError):
+                return client.call("Counts.where", key)
+
+        # The children join one by one, and with a `drain_s` of 0 a key's move cuts off its call.
+        children = (SimpleNamespace(address=index) for index in (0, 1))
+        for key in owners_among(where, *children, keys=range(300)):
             client.call("Counts.touch", key)
         assert program.ends(signal.SIGTERM) == 0
     assert len(list(tmp_path.glob("saved *"))) == 300, program.log
