@@ -221,9 +221,7 @@ os.waitpid(child, 0)
 os.kill(os.getpid(), signal.SIGTERM)
 """
     environ = {**os.environ, "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, env=environ
-    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=environ)
     assert done.returncode == 0
     lines = done.stderr.splitlines()
     for process, count in (("parent", 5000), ("child", 100)):

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from unit_test.support.parallel import PATIENT_S
-
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 ROOT = Path(__file__).parents[1]
 
@@ -23,7 +21,6 @@ def run_shared(folder: Path, processes: str, *runner: str, **environ: str) -> st
         env={"PYTHONPATH": f"{ROOT}:{ROOT}/tools", "PATH": "/usr/bin:/bin", **environ},
         capture_output=True,
         text=True,
-        timeout=PATIENT_S,
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr

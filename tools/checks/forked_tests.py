@@ -26,6 +26,8 @@ CHOSEN = "not (slow and (live or sim))"
 """The marks of the tests that take part. The others would take most of the time."""
 SPARE_CPU_S = 10.0
 """A test may compute for so long, and thrice its usual time. A busy machine uses none of it up."""
+QUICK_TIMEOUT_S = 60
+"""Ends a test without the mark `slow` early, since many mutants block their test for ever."""
 MEMORY_MAX = 4 << 30
 
 
@@ -135,6 +137,8 @@ class Trial(Plugin):
         for item, following in with_next([items[name] for name in numbers if name in items]):
             self.tell(number := numbers[item.nodeid])
             signal.setitimer(signal.ITIMER_PROF, SPARE_CPU_S + 3 * self.tests[number].cpu_s)
+            if item.get_closest_marker("slow") is None:
+                item.add_marker(pytest.mark.timeout(QUICK_TIMEOUT_S))
             item.ihook.pytest_runtest_protocol(item=item, nextitem=following)
             if session.testsfailed:
                 break

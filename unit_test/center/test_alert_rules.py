@@ -7,7 +7,6 @@ import subprocess
 import pytest
 from launch.process import ROOT
 
-from unit_test.support.rpc import WAIT_S
 from unit_test.support.services import require
 
 pytestmark = pytest.mark.live
@@ -40,7 +39,7 @@ def check(tmp_path):
         }
         (tmp_path / "test.yml").write_text(json.dumps(whole))
         words = ["promtool", "test", "rules", str(tmp_path / "test.yml")]
-        done = subprocess.run(words, capture_output=True, text=True, timeout=WAIT_S, check=False)
+        done = subprocess.run(words, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
 
     return run

@@ -75,7 +75,6 @@ def look(browser, tmp_path, name):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 def test_in_a_browser(browser, rpc_serve, tmp_path):
     """Leaves screenshots in its folder."""
 
@@ -130,7 +129,6 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 def test_services_in_a_browser(browser, tmp_path):
     """Leaves screenshots in its folder."""
 

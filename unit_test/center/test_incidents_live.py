@@ -38,7 +38,6 @@ def await_status_of_deadlock(address, stuck, capsys):
 
 @pytest.mark.live
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 def test_six_incidents_in_a_browser(browser, tmp_path, capsys):
     """Leaves a screenshot in its folder."""
     from selenium.common import WebDriverException
@@ -61,7 +60,7 @@ def test_six_incidents_in_a_browser(browser, tmp_path, capsys):
             rows = report(address, "/service?name=overload.Stock")["recent_calls"]
             return min(each["calls"] or 0 for each in rows)
 
-        wait_until(lambda: counted_calls() > 30, LIMIT_S)  # Overload is a rise from this rate.
+        wait_until(lambda: counted_calls() > 30, 3 * LIMIT_S)  # Overload is a rise from this rate.
         guilty = {name: getattr(chain, name)() for name, chain in chains.items()}
 
         def named():

@@ -328,7 +328,7 @@ print("ended")
 @pytest.mark.slow
 def test_a_center_ends_however_many_handshakes_failed(table: Table) -> None:
     words = [sys.executable, "-c", FLOODED, str(table.ports[1]), "2500"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=50.0, check=False)
+    done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert (done.stdout, done.returncode) == ("ended\n", 0), done.stderr
 
 

@@ -19,7 +19,7 @@ from unit_test.support.pages import get, report, samples
 from unit_test.support.rpc import Foo, wait_until
 from unit_test.support.services import require
 
-pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PROGRAM = str(Path(__file__).with_name("named_server.py"))
 

@@ -176,9 +176,7 @@ def test_callers_interrupted_anywhere_block_no_other(serve: Callable[..., Servin
     environ = {name: each for name, each in os.environ.items() if not name.startswith("COVERAGE")}
     environ["LIBEVRPC_PURE"] = pure
     words = [sys.executable, "-c", STORM, serve().address]
-    done = subprocess.run(
-        words, env=environ, capture_output=True, text=True, timeout=40, check=False
-    )
+    done = subprocess.run(words, env=environ, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 
 

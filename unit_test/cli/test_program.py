@@ -39,11 +39,11 @@ def start(*words: str, stdout: int = subprocess.PIPE) -> subprocess.Popen[str]:
 @pytest.mark.slow
 def test_the_module_runs_as_a_program(serving: Any) -> None:
     words = [sys.executable, "-m", "libevrpc.cli", "call", serving.address, "EchoService/Echo"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=20, check=False)
+    done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
     assert json.loads(done.stdout) == {"response": ""}
     words[-1] = "EchoService/Nope"
-    done = subprocess.run(words, capture_output=True, text=True, timeout=20, check=False)
+    done = subprocess.run(words, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout, len(done.stderr.splitlines())) == (1, "", 1)
 
 

@@ -7,7 +7,7 @@ from unit_test.cli.test_serve import ANY_PORT, call, start  # noqa: F401 - `star
 from unit_test.cli.test_spawn import ask_each, serve  # noqa: F401 - so is `serve`
 
 # ruff: noqa: F811 - the tests name the imported fixtures
-pytestmark = [pytest.mark.live, pytest.mark.spread, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.live, pytest.mark.spread]
 SPAWNED = [[0, True, 1], [1, True, 1]]
 FORKED = [[0, False, 1], [1, False, 1]]
 OWN_SERVER = """

@@ -28,7 +28,7 @@ from unit_test.support.fleets import Fleet, owners_among
 from unit_test.support.pages import get
 from unit_test.support.rpc import WAIT_S
 
-pytestmark = [pytest.mark.live, pytest.mark.spread, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.live, pytest.mark.spread]
 RESTART_S = 60.0
 """Several interpreters start one after the other, perhaps on a busy machine."""
 OPENMP = (

@@ -12,7 +12,6 @@ from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio
 from libevrpc.client.drivers import _drain_at_exit
 from libevrpc.protocols.prpc import codec
 from unit_test.support.net import dead_address
-from unit_test.support.rpc import WAIT_S
 
 virtual = pytest.mark.virtual
 both_wires = pytest.mark.parametrize("wire", ["prpc", "grpc"])
@@ -268,7 +267,7 @@ from libevrpc import RpcClient
 def send(number):
     client.oneway("Mail.send", number, 0.3 * (number == 3))
 
-client = RpcClient(sys.argv[1], timeout_s=30)
+client = RpcClient(sys.argv[1], timeout_s=3600)  # An exit that waits for this fails the test.
 atexit.register(send, 3)
 child = multiprocessing.get_context("fork").Process(target=send, args=[1])
 child.start()
@@ -283,7 +282,7 @@ dead.oneway("Mail.send", 4, 0)
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks")
 def test_an_exit_without_a_close_waits_and_logs_what_it_loses(rpc_serve, mail):
     command = [sys.executable, "-c", EXITS, rpc_serve(mail).server.address, dead_address()]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=3 * WAIT_S, check=True)
+    ended = subprocess.run(command, capture_output=True, text=True, check=True)
     assert mail.done == [1, 2, 3]
     assert "one-way calls lost count=1" in ended.stderr
 

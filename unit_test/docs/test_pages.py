@@ -7,10 +7,9 @@ import shutil
 import pytest
 
 from unit_test.support.manual import ROOT, TUTORIAL, Reader, blocks_of
-from unit_test.support.parallel import PATIENT_S
 from unit_test.support.services import require
 
-pytestmark = [pytest.mark.live, pytest.mark.spread, pytest.mark.timeout(PATIENT_S)]
+pytestmark = [pytest.mark.live, pytest.mark.spread]
 
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text()

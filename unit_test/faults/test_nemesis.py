@@ -10,7 +10,7 @@ from launch.process import ROOT
 
 from unit_test.support.services import require
 
-pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
 @pytest.fixture(autouse=True)

@@ -70,7 +70,6 @@ def run(tmp_path):
             env=kept | TRACING | variables,
             capture_output=True,
             text=True,
-            timeout=5 * WAIT_S,
             check=False,
         )
         assert done.returncode == status, done.stderr

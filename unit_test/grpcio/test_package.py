@@ -28,7 +28,7 @@ except ImportError as error:
 
 @pytest.mark.slow
 def test_grpc_needs_no_library_and_the_missing_one_is_named():
-    lines = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True, timeout=30)
+    lines = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True)
     assert lines == "1\nlibevrpc.grpc needs grpcio: pip install grpcio\n"
 
 

@@ -110,7 +110,6 @@ class Tab:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 def test_in_a_browser_through_a_crash(browser, chat, tmp_path):
     """Leaves a screenshot in its folder."""
     address, database = f"127.0.0.1:{free_ports(1)[0]}", str(tmp_path / "chat.db")

@@ -9,7 +9,6 @@ import pytest
 from libevrpc.protocols.prpc.codec import encode_request
 from unit_test.interop.clusters import CALM, Cluster, Process, wait_until
 from unit_test.interop.test_list_change import echo_server
-from unit_test.support.parallel import PATIENT_S
 
 pytestmark = pytest.mark.live
 
@@ -36,7 +35,6 @@ def test_three_centers_elect_one_leader_that_all_follow(tmp_path: Path) -> None:
 
 
 # It is not marked slow, so that `make test` has real elections.
-@pytest.mark.timeout(PATIENT_S)
 def test_a_leader_that_is_killed_frozen_or_stopped_is_replaced_and_follows(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         for end in (Process.kill, Process.freeze, Process.end):

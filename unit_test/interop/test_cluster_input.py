@@ -23,7 +23,6 @@ def refused(*words: str) -> str:
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=20,
         check=False,
     )
     assert done.returncode == 2, done.stderr

@@ -32,8 +32,7 @@ from unit_test.support.rpc import WAIT_S
 from unit_test.support.services import require
 from unit_test.support.tiny import Args, Everything, Foo, Point
 
-BUILD_S = 240.0
-pytestmark = [pytest.mark.live, pytest.mark.timeout(BUILD_S + 60.0)]  # the first one builds
+pytestmark = pytest.mark.live
 
 SOURCE = Path(__file__).resolve().parent / "go"
 EVERYTHING = Everything(
@@ -59,7 +58,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Path:
                    "GOFLAGS": "-mod=mod", "GOTOOLCHAIN": "local"}  # fmt: skip
     built = subprocess.run(
         [go, "build", "-o", str(made), "."],
-        cwd=SOURCE, env=environment, capture_output=True, text=True, timeout=BUILD_S, check=False,
+        cwd=SOURCE, env=environment, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert built.returncode == 0, built.stderr
     return made
@@ -97,7 +96,7 @@ def test_a_go_client_calls_our_server(
     address = str(gee_port.address if bare_gee else port.address)
     told = subprocess.run(
         [peer, "call", dialect, way, address],
-        capture_output=True, text=True, timeout=WAIT_S, check=False,
+        capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert (told.returncode, told.stderr) == (0, "")
 
@@ -266,7 +265,7 @@ def test_go_servers_and_clients_use_our_registry(peer: Path, dialect: Dialect) -
         url = f"http://{server.address}{REGISTRIES[dialect].path}"
         told = subprocess.run(
             [peer, "announce", dialect, url, "tcp@10.0.0.7:2", "http@10.0.0.7:1"],
-            capture_output=True, text=True, timeout=WAIT_S, check=False,
+            capture_output=True, text=True, check=False,
         )  # fmt: skip
         assert (told.stderr, told.stdout) == ("", "http@10.0.0.7:1,tcp@10.0.0.7:2\n")
         assert registry.addresses == ["http@10.0.0.7:1", "tcp@10.0.0.7:2"]

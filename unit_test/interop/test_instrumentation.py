@@ -30,7 +30,7 @@ from libevrpc.instrumentation import LibevrpcInstrumentor
 from libevrpc.interceptors import Tracing
 from unit_test.support.net import free_ports
 
-pytestmark = [pytest.mark.live, pytest.mark.spread, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.live, pytest.mark.spread]
 START_S = 90.0
 AGENT = str(Path(sysconfig.get_path("scripts"), "opentelemetry-instrument"))
 CLI = sys.executable, "-m", "libevrpc"

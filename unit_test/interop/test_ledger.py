@@ -144,7 +144,6 @@ def site(tmp_path: Path, ledger: Any, database_url: str) -> Iterator[Site]:
         yield made
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.thinned
 def test_a_rolling_restart_loses_nothing(site: Site, database_url: str) -> None:
     with site.traffic() as await_answers:
@@ -170,7 +169,6 @@ def freeze(server: Process, database: str) -> None:
         os.waitpid(server.pid, os.WUNTRACED)
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.thinned
 def test_a_frozen_and_a_killed_server_lose_no_payment(site: Site, database_url: str) -> None:
     frozen, killed, last = site.addresses

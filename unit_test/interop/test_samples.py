@@ -31,7 +31,6 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=RUN_S,
         check=False,
     )
 
@@ -45,7 +44,6 @@ def test_there_are_samples_and_each_is_explained() -> None:
 
 
 @pytest.mark.parametrize("folder", SAMPLES, ids=lambda folder: folder.name)
-@pytest.mark.timeout(300)  # The first run of a sample with a model downloads it.
 def test_a_sample_runs_by_one_command(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if folder.name == "embeddings" and not os.environ.get("LIBEVRPC_TEST_MODEL"):
         pytest.skip("it downloads a model, so only `make test-full` runs it")

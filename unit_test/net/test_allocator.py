@@ -21,7 +21,6 @@ from libevrpc import RpcClient, RpcServer, testing
 from libevrpc.cli.main import main
 from libevrpc.net import allocator
 from libevrpc.server.connection import session
-from unit_test.support.parallel import PATIENT_S
 
 MIB = 1 << 20
 with_glibc = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it tests glibc's malloc")
@@ -143,7 +142,7 @@ def test_an_idle_process_keeps_no_more_than_the_manual_says(
     program.write_text(BURST)
     files = (pem_file, ca_file) if has_tls else ("", "")
     command = [sys.executable, program, "client", start, *files, str(threads), str(bound_mib)]
-    output = subprocess.check_output(command, env={**os.environ, **variables}, timeout=PATIENT_S)
+    output = subprocess.check_output(command, env={**os.environ, **variables})
     client_mib, server_mib = json.loads(output)
     assert client_mib <= bound_mib
     assert server_mib <= bound_mib

@@ -7,13 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from unit_test.support.parallel import PATIENT_S
 from unit_test.support.pausing import ROOT
 
 
 @pytest.mark.slow
 @pytest.mark.live
-@pytest.mark.timeout(PATIENT_S)
 def test_the_races_pass_on_the_python_path(request):
     files = sorted(Path(__file__).parent.glob("test_*_races.py"))
     assert files

@@ -42,7 +42,6 @@ def test_parent_and_child_have_their_own_watchers(tmp_path: Path) -> None:
             cwd=ROOT,
             capture_output=True,
             text=True,
-            timeout=50.0,
             check=False,
         )
         server.stop(0.0)

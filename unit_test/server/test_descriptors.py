@@ -18,7 +18,7 @@ import pytest
 
 from libevrpc import RpcServer, UsageError
 from libevrpc.server.processes import descriptors, fork_safety
-from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 
@@ -154,7 +154,6 @@ def test_each_child_has_its_own_offsets_and_numbers_beside_inherited_files(
         [sys.executable, "-c", PROGRAM, str(database.getsockname()[1])],
         cwd=tmp_path,
         pass_fds=[each.fileno() for each in given],
-        timeout=3 * WAIT_S,
     )
     first, second = map(json.loads, (tmp_path / "log").read_text().splitlines())
     assert first[:2] == second[:2] == ["12", "ab"]

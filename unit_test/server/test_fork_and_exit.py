@@ -143,7 +143,7 @@ def test_a_child_does_not_keep_the_signal_handlers_of_the_program():
         "signal.signal(signal.SIGTERM, print)\n"
         "print(RpcClient(server.address, timeout_s=20).call('Jobs.terminate'))"
     )
-    assert subprocess.check_output([*PYTHON, program, "1"], timeout=3 * WAIT_S) == b"-15\n"
+    assert subprocess.check_output([*PYTHON, program, "1"]) == b"-15\n"
 
 
 HOLDING = """

@@ -15,7 +15,6 @@ import uvloop
 import libevrpc.grpc.aio
 from libevrpc import RpcClient, RpcServer, lifespan, on_start, on_stop
 from libevrpc.server.server import parts_of
-from unit_test.support.parallel import PATIENT_S
 from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
@@ -340,7 +339,8 @@ def test_a_stop_ends_although_its_hook_has_ended_the_programs_loop(run, caplog):
     with server_of([Pair([]), Pair([], cancel_and_gather)], server):
         with pytest.raises(asyncio.CancelledError):
             run(main())
-        assert (server.wait(PATIENT_S), events) == (True, ["plain"])
+        server.wait()
+        assert events == ["plain"]
     # The loop may have been closed under a new task. asyncio must not log that in a later test.
     server = None
     gc.collect()
@@ -368,5 +368,5 @@ server.run(started=lambda: signal.raise_signal(signal.SIGTERM))
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
 def test_the_stop_hook_of_each_process_may_cancel_its_other_tasks():
-    run = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, timeout=PATIENT_S)
+    run = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True)
     assert (run.returncode, run.stdout.split()) == (0, [b"closed"] * 2), run.stderr

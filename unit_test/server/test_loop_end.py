@@ -138,7 +138,7 @@ def test_a_server_starts_its_loop_after_the_main_thread_has_ended():
         "        print(client.call('Late.run'))\n"
         "threading.Thread(target=serve).start()\n"
     )
-    assert subprocess.check_output([sys.executable, "-c", program], timeout=WAIT_S) == b"7\n"
+    assert subprocess.check_output([sys.executable, "-c", program]) == b"7\n"
 
 
 class Background:

@@ -168,7 +168,6 @@ def test_a_server_without_a_registry_is_ready():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_children_that_are_replaced_during_an_outage_are_ready(center, start, probes, method):  # noqa: F811
     flags = "--registry", center.target, "--ready-needs-registry", "--probe-listen", probes

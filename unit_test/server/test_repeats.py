@@ -230,7 +230,7 @@ print(sum(bool(each.exc_info) for each in seen))
 )
 def test_the_output_of_a_program_stays_short(set_up, shown):
     command = [sys.executable, "-c", PROGRAM.format(set_up=set_up)]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert done.stdout == "200\n"
     assert done.stderr.count("Traceback") == 5
     assert done.stderr.count("ValueError: sold out") == shown

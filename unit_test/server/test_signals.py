@@ -212,7 +212,7 @@ RpcServer("127.0.0.1:0", processes=2, on_stop=lambda: os.write(1, b"saved ")).ru
 @pytest.mark.live
 def test_a_hangup_of_all_processes_runs_the_stop_hooks_of_each() -> None:
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", GROUP]
-    assert subprocess.check_output(command, start_new_session=True, timeout=45) == b"saved saved "
+    assert subprocess.check_output(command, start_new_session=True) == b"saved saved "
 
 
 @pytest.mark.live

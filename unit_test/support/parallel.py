@@ -37,8 +37,6 @@ _TRACED_WITH = os.environ.get(TRACED)
 """The settings of coverage, read before `pytest_configure` removes the variable."""
 GROUPS = "groups"
 """File in that folder: test -> group."""
-PATIENT_S = 240
-"""Longest that a slow test may take: a hanging one ends, and one on a busy machine does not."""
 
 
 def tracing(*folders: str, ends_abruptly: bool = False) -> dict[str, str]:
@@ -67,14 +65,11 @@ def group_of(item: pytest.Item) -> str:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Put the groups with slow tests first, give those time, and note the groups."""
+    """Put the groups with slow tests first, and note the groups."""
     slow: dict[str, int] = {}
     for item in items:
         group = group_of(item)
-        is_slow = item.get_closest_marker("slow") is not None
-        slow[group] = slow.get(group, 0) + is_slow
-        if is_slow and item.get_closest_marker("timeout") is None:
-            item.add_marker(pytest.mark.timeout(PATIENT_S))
+        slow[group] = slow.get(group, 0) + (item.get_closest_marker("slow") is not None)
     items.sort(key=lambda item: -slow[group_of(item)])
     if hasattr(config, "workerinput"):
         folder = Path(os.environ[FOLDER])

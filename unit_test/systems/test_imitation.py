@@ -44,7 +44,6 @@ def test_a_suite_passes(suite, marks, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)  # It takes most of a minute on an idle machine.
 def test_the_demo_fails_no_call(tmp_path):
     log = tmp_path / "programs"
     printed = imitated("tools/demo.py", "--plain", LIBEVRPC_TEST_IMITATED=str(log))

@@ -8,8 +8,6 @@ from pathlib import Path
 import pytest
 from measure.partitions import network
 
-from unit_test.support.parallel import PATIENT_S
-
 PROGRAM = Path(__file__).resolve().parent.parent.parent / "tools" / "bench" / "network.py"
 SMALL = "--rounds 1 --seconds 0.01 --round-trips 2 --long-mib 0.5 --streams 3"
 
@@ -19,7 +17,7 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 def tables_of(words: str) -> list[list[list[str]]]:
     """Run the benchmark; return the cells of each table, without its head."""
     command = [sys.executable, str(PROGRAM), *words.split(), *SMALL.split()]
-    run = subprocess.run(command, capture_output=True, text=True, timeout=PATIENT_S)
+    run = subprocess.run(command, capture_output=True, text=True)
     assert run.returncode == 0, run.stderr
     tables = []
     for paragraph in run.stdout.split("\n\n"):

@@ -21,7 +21,6 @@ def test_modules_of_an_earlier_version_do_not_get_into_a_build(tmp_path: Path) -
         cwd=ROOT,
         check=True,
         capture_output=True,
-        timeout=50,
     )
     built = {path.relative_to(tmp_path / "lib").as_posix() for path in modules.rglob("*.py")}
     assert "libevrpc/of_long_ago.py" not in built

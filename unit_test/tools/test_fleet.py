@@ -14,7 +14,6 @@ from unit_test.support.services import require
 
 @pytest.mark.live
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 def test_both_systems_are_measured():
     require(missing())
     size = "--services 2 --servers 6 --clients 30 --changes 4 --seconds 1 --json"
@@ -29,7 +28,6 @@ def test_both_systems_are_measured():
 
 @pytest.mark.live
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     ("size", "figure"),
     [

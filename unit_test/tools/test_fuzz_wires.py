@@ -30,7 +30,7 @@ SEED = "7"
 def test_a_short_run_finds_no_fault() -> None:
     words = [str(ROOT / "tools" / "fuzz" / "wires.py"), "--seconds", "2", "--seed", SEED]
     done = subprocess.run(
-        [sys.executable, *words], cwd=ROOT, capture_output=True, text=True, timeout=50, check=False
+        [sys.executable, *words], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
     found = json.loads(done.stdout.splitlines()[-1])

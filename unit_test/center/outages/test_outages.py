@@ -17,7 +17,7 @@ from unit_test.center.outages import faults
 from unit_test.center.outages.cluster import ADMIN, CENTER, STRANGER, Cluster
 from unit_test.center.outages.statements import contradictions
 
-pytestmark = [pytest.mark.virtual, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.virtual, pytest.mark.slow]
 
 SEEDS = int(os.environ.get("OUTAGE_SEEDS", len(faults.FAULTS)))
 LIMIT_S, LOOK_S = 30, 3

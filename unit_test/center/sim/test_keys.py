@@ -10,7 +10,7 @@ from sim.world import Trace
 
 from libevrpc.cluster.ownership import Owner
 
-pytestmark = [pytest.mark.sim, pytest.mark.timeout(240), pytest.mark.untraced]
+pytestmark = [pytest.mark.sim, pytest.mark.untraced]
 
 
 @pytest.mark.parametrize("seed", [0, 8])

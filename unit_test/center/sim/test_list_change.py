@@ -23,7 +23,7 @@ from sim.world import Trace, voters_of
 
 from unit_test.center.sim.test_shrink import read
 
-pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.sim
 
 DOWN_S = 0.4
 

@@ -15,7 +15,7 @@ from sim.play import Outcome, play_seed
 from sim.scenario import Scenario
 from sim.world import Trace
 
-pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.sim
 
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -21,7 +21,7 @@ from sim.scenario import (
     Target,
 )
 
-pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.sim
 
 CUT = Cut(0.5, 1.0, ((1, 2),))
 PAUSE = Pause(1.0, Target(2, leader=True), 0.3)

@@ -11,12 +11,7 @@ from traffic import skew
 from traffic.keyed import KeyedCluster
 from traffic.skew import Skew, play_seed
 
-pytestmark = [
-    pytest.mark.spread,
-    pytest.mark.untraced,
-    pytest.mark.slow,
-    pytest.mark.timeout(240),
-]
+pytestmark = [pytest.mark.spread, pytest.mark.untraced, pytest.mark.slow]
 
 ROOT = Path(__file__).resolve().parents[3]
 

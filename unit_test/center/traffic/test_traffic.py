@@ -26,7 +26,7 @@ from center.core.weights import Weights
 from libevrpc import Balancer, StatusCode
 from libevrpc.client.router import Router
 
-pytestmark = [pytest.mark.spread, pytest.mark.untraced, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.spread, pytest.mark.untraced]
 
 AT_HIGH_LOAD = [name for name in SCENARIOS if name.endswith("-80")]
 AT_USUAL_LOAD = [name for name in SCENARIOS if name not in AT_HIGH_LOAD]

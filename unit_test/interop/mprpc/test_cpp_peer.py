@@ -24,12 +24,7 @@ from unit_test.registry.zookeeper.tree import plain_client
 from unit_test.support.rpc import WAIT_S, wait_until
 from unit_test.support.services import require
 
-BUILD_S = 240.0
-pytestmark = [
-    pytest.mark.live,
-    pytest.mark.slow,
-    pytest.mark.timeout(BUILD_S + 60.0),  # the first test builds the peer
-]
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 HERE = Path(__file__).resolve().parent
 HEADERS = {
@@ -57,7 +52,6 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Path:
     subprocess.run(
         ["g++", *options, "-o", str(program), str(HERE / "peer.cc"), *libraries],
         check=True,
-        timeout=BUILD_S,
     )
     return program
 
@@ -92,7 +86,6 @@ def consume(peer: Path, registry: str) -> Consume:
             [str(peer), job, registry, service, method, *words],
             capture_output=True,
             text=True,
-            timeout=30,
             check=False,
         )
         assert done.stderr == ""

@@ -439,7 +439,6 @@ def test_curl_calls_a_method(serve: Serve) -> None:
         f" --next -sS -w %{{http_code}} http://{serving.address}/health".split(),
         capture_output=True,
         check=True,
-        timeout=30,
     )
     assert run.stdout == b'{"response": "curl"}ok200'
 

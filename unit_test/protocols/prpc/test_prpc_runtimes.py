@@ -36,7 +36,6 @@ def test_golden_bytes_read_the_same_on_each_implementation(implementation: str) 
         env={**os.environ, "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": implementation},
         capture_output=True,
         text=True,
-        timeout=50,
         check=False,
     )
     assert done.returncode == 0, done.stderr

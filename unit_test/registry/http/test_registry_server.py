@@ -320,7 +320,7 @@ def test_an_invalid_command_line_causes_one_line(tmp_path: Path) -> None:
     foreign = tmp_path / "foreign"
     foreign.write_text("mine\n")
     done = subprocess.run(
-        [*command, "--state", str(foreign)], capture_output=True, text=True, timeout=50, check=False
+        [*command, "--state", str(foreign)], capture_output=True, text=True, check=False
     )
     assert (done.returncode, done.stdout, len(done.stderr.splitlines())) == (2, "", 1)
     assert str(foreign) in done.stderr

@@ -280,7 +280,6 @@ def test_gen_compiles_a_service(tmp_path):
 
 
 @pytest.mark.skipif(sys.platform == "linux", reason="unit_test/interop runs them")
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     "name",
     ["center_cluster", "echo", "lars_echo", "ledger", "plain_object", "shop", "tinyrpc_http"],
