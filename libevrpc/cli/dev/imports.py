@@ -8,17 +8,19 @@ import contextlib
 import json
 import os
 import re
+import stat
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, all_suffixes
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from libevrpc.config.inifile import READ_EVENT
 
-_ENV_FILE = re.compile(r"\.env(\..*)?|.*\.env")
-"""Other files that a service opens may be its data, whose changes must not restart it."""
+_ENV_FILE = re.compile(r"\.env(\.(?!sw.$).*)?|[^#]*\.env")
+"""Other files that a service opens may be its data, whose changes must not restart it. Editors make
+.env.swp and .#.env before anything is saved."""
 
 
 def stamp_of(path: str) -> str:
@@ -27,6 +29,8 @@ def stamp_of(path: str) -> str:
         status = os.stat(path)
     except OSError, ValueError:
         return ""
+    if not stat.S_ISREG(status.st_mode):  # Feeding a pipe to the service changes the pipe's time.
+        return "special"
     return f"{status.st_mtime_ns} {status.st_size}"
 
 
@@ -39,6 +43,7 @@ class ImportRecorder:
 
     def __init__(self, path: str) -> None:
         self._path = path
+        self._folders: set[str] = set()
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -49,6 +54,7 @@ class ImportRecorder:
             if hasattr(finder, "find_spec") and (spec := finder.find_spec(name, path, target)):
                 if spec.has_location and spec.origin:
                     self._record([(spec.origin, spec.cached)])
+                    self._record_absent_env(os.path.abspath(spec.origin))
                 else:  # A namespace package may still get its first file.
                     self._record_absent(spec.submodule_search_locations or (), "__init__")
                 return spec
@@ -57,11 +63,15 @@ class ImportRecorder:
 
     def _record_absent(self, folders: Iterable[str], name: str) -> None:
         """Record the places in which a missing module or package may appear."""
-        bases = [
-            os.path.join(each, name) for each in map(str, folders) if os.path.isdir(each or ".")
-        ]
-        places = (base + suffix for base in bases for suffix in (".py", ""))
+        places = (os.path.join(str(each), name + end) for each in folders for end in (".py", ""))
         self._record((each, None) for each in places if not os.path.exists(each))
+
+    def _record_absent_env(self, path: str) -> None:
+        """Record the places in which python-dotenv's `find_dotenv` looks for a module's .env."""
+        while (path := os.path.dirname(path)) not in self._folders:
+            self._folders.add(path)
+            if not os.path.exists(place := os.path.join(path, ".env")):
+                self._record([(place, None)])
 
     def record_settings_file(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Record an ini file of libevrpc or a .env file as it is opened; for `sys.addaudithook`."""
@@ -106,7 +116,8 @@ class ImportedFiles:
         self._read_bytes = 0
         self._stamps: dict[str, str] = {}
         self._bytecode: dict[str, str] = {}
-        self._modules: dict[str, set[str]] = {each: set() for each in folders}
+        self._own_folders = list(folders)
+        self._modules: dict[str, set[str]] = {each: set() for each in self._own_folders}
 
     def reset(self) -> None:
         """Prepare for a start of the service."""
@@ -116,7 +127,7 @@ class ImportedFiles:
                 os.unlink(self._bytecode[path])
         self.record.write_bytes(b"")
         self._read_bytes = 0
-        # A library does not open a .env that is missing, so no service would record that one.
+        # The service may leave this file to a program that it starts, and so never record it.
         self._stamps = {os.path.abspath(".env"): stamp_of(".env")}
         self._modules = {folder: _modules_in(folder) for folder in self._modules}
 
@@ -125,12 +136,17 @@ class ImportedFiles:
         self._read_new_lines()
         return [path for path, imported in self._stamps.items() if stamp(path) != imported]
 
-    def added(self) -> list[str]:
-        """Return the modules and .env files that have appeared beside its files since the start."""
+    def added(self, is_running: bool) -> list[str]:
+        """Return the files that are new since the start, and that the service may have missed.
+
+        A library does not open a missing .env.local, so no service records it. A service that has
+        failed may also have missed any module beside its files.
+        """
         return [
             os.path.join(folder, name)
-            for folder, names in self._modules.items()
-            for name in _modules_in(folder) - names
+            for folder in (self._own_folders if is_running else self._modules)
+            for name in _modules_in(folder) - self._modules[folder]
+            if not is_running or _ENV_FILE.fullmatch(name)
         ]
 
     def _read_new_lines(self) -> None:
@@ -161,6 +177,7 @@ def _modules_in(folder: str) -> set[str]:
 
 def _may_be_read(entry: os.DirEntry[str]) -> bool:
     name = entry.name
-    if name.endswith(".py") or entry.is_dir():
-        return name.removesuffix(".py").isidentifier() and name != "__pycache__"
-    return bool(_ENV_FILE.fullmatch(name))
+    if entry.is_dir():
+        return name.isidentifier() and name != "__pycache__"
+    is_module = name.endswith(tuple(all_suffixes())) and not name.startswith(".")
+    return is_module or bool(_ENV_FILE.fullmatch(name))

@@ -115,9 +115,7 @@ class Supervisor:
         stamp = functools.cache(stamp_of)  # The services share most of their files.
         edits = {}
         for each in self._services:
-            # A service that has failed may have missed a module that now exists.
-            paths = each.files.changed(stamp) or ([] if each.is_running else each.files.added())
-            if paths:
+            if paths := each.files.changed(stamp) or each.files.added(each.is_running):
                 edits[each] = paths[0]
         return edits
 
