@@ -26,10 +26,11 @@ def export(revision: str, folder: Path) -> Copy:
     Raises:
         UsageError: Git is missing, or the working folder is in no repository with that revision.
     """
+    variables = dict(os.environ)
 
     def git(*words: str, problem: str = "") -> str:
         options = [word for each in _NO_SIDE_EFFECTS for word in ("-c", each)]
-        environment = {**os.environ, "GIT_INDEX_FILE": str(folder / "index")}
+        environment = {**variables, "GIT_INDEX_FILE": str(folder / "index")}
         try:
             done = subprocess.run(
                 ["git", *options, *words], env=environment, capture_output=True, check=False
@@ -40,7 +41,17 @@ def export(revision: str, folder: Path) -> Copy:
             raise UsageError(problem or " ".join(done.stderr.decode(errors="replace").split()))
         return os.fsdecode(done.stdout).removesuffix("\n")
 
-    copy = Copy(Path(git("rev-parse", "--show-toplevel")).resolve(), folder.resolve() / "tree")
+    # A hook's variables may be wrong in another folder (githooks). Those of `git -c` still apply.
+    for name in git("rev-parse", "--local-env-vars").split():
+        if not name.startswith("GIT_CONFIG"):
+            variables.pop(name, None)
+    try:
+        top = git("rev-parse", "--show-toplevel")
+    except UsageError:  # Only the variables lead from a work tree without .git to its repository.
+        variables |= os.environ
+        top = git("rev-parse", "--show-toplevel")
+        variables |= {"GIT_DIR": git("rev-parse", "--absolute-git-dir"), "GIT_WORK_TREE": top}
+    copy = Copy(Path(top).resolve(), folder.resolve() / "tree")
     if revision.startswith("-"):  # Git would take it for an option.
         raise UsageError("a revision cannot begin with '-'")
     unknown = "no such revision; in a shallow clone, `git fetch origin BRANCH` gives git:FETCH_HEAD"

@@ -11,6 +11,7 @@ import pytest
 
 import libevrpc
 from libevrpc.cli.commands import breaking
+from libevrpc.cli.revisions import export
 from libevrpc.errors import UsageError
 from unit_test.support.parallel import tracing
 from unit_test.support.versions import sources_of
@@ -99,6 +100,29 @@ def test_a_revision_leaves_the_repository_alone(
     answer = run("breaking", side.format(repository), "--against", "git:main")
     assert (answer.status, answer.out.startswith(RENAMED)) == (1, True)
     assert state() == before
+
+
+@pytest.mark.parametrize(
+    ("variables", "has_dot_git"),
+    [
+        ({"GIT_DIR": "{}/.git", "GIT_INDEX_FILE": ".git/index"}, True),
+        ({"GIT_DIR": ".git", "GIT_WORK_TREE": "."}, True),
+        ({"GIT_COMMON_DIR": "other", "GIT_OBJECT_DIRECTORY": "other/objects"}, True),
+        ({"GIT_DIR": "../../store", "GIT_WORK_TREE": ".."}, False),
+    ],
+)
+def test_a_revision_is_found_from_a_subfolder_whatever_a_hook_has_set(
+    repository: Path, variables: dict[str, str], has_dot_git: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit({"backend/shop.py": "", "models.py": OLD})
+    if not has_dot_git:
+        os.rename(".git", "../store")
+    monkeypatch.chdir("backend")
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value.format(repository))
+    copy = export("HEAD", repository.parent)
+    assert copy.original == repository.resolve()
+    assert {each.name for each in copy.root.rglob("*.py")} == {"shop.py", "models.py"}
 
 
 def test_all_services_of_a_package(run: Any) -> None:
