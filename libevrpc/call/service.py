@@ -2,22 +2,34 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, overload
-from weakref import WeakKeyDictionary
+from itertools import repeat
+from typing import TYPE_CHECKING, Any, NamedTuple, overload
+from weakref import WeakKeyDictionary, ref
 
+from libevrpc.call.hooks import hook_kind
 from libevrpc.errors import StatusCode, UsageError
 
 if TYPE_CHECKING:
     from libevrpc.call.keys import DeclaredKey
 
 
+class Method(NamedTuple):
+    """A public method, without a reference that would keep its class alive in `_marks`."""
+
+    get_function: Callable[[], Any]
+    owner_index: int  # in the `__mro__` of the class
+    is_static: bool
+    is_hook: bool
+
+
 @dataclass(frozen=True, slots=True, eq=False, repr=False)
 class Mark:
-    """The arguments of `service`, which are checked when the contract is read."""
+    """The arguments of `service`, and the members that its class had; `Contract` checks them."""
 
     name: str
     errors: tuple[Any, ...] | Mapping[Any, Any]
     key: DeclaredKey | None
+    members: Mapping[str, Method | None]
 
 
 @overload
@@ -65,10 +77,29 @@ def service(
     def mark(kind: Any) -> Any:
         if not isinstance(kind, type):
             raise UsageError(f"@service is for a class, not for {kind!r}; a name is name='...'")
-        _marks[kind] = Mark(name or kind.__name__, declared, declaration)
+        _marks[kind] = Mark(name or kind.__name__, declared, declaration, members_of(kind))
         return kind
 
     return mark if kind is None else mark(kind)
+
+
+def members_of(kind: type) -> dict[str, Method | None]:
+    """Return the public attributes that a class has now; those that are no methods are None."""
+    members: dict[str, Method | None] = {}
+    for index, owner in reversed([*enumerate(kind.__mro__)]):
+        for name in (each for each in vars(owner) if not each.startswith("_")):
+            found, members[name] = vars(owner)[name], None
+            # Not `isinstance`, which would make a lazy proxy load its object.
+            is_static = issubclass(type(found), staticmethod)
+            function = (
+                found.__func__ if is_static or issubclass(type(found), classmethod) else found
+            )
+            if callable(function) and hasattr(type(function), "__get__"):
+                get = (
+                    ref(function) if type(function).__weakrefoffset__ else repeat(function).__next__
+                )
+                members[name] = Method(get, index, is_static, bool(hook_kind(kind, name)))
+    return members
 
 
 def declared_key(key: object, spill: object) -> DeclaredKey | None:
