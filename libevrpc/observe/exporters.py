@@ -1,16 +1,17 @@
-"""OpenTelemetry's batch processors in the child processes of a server."""
+"""OpenTelemetry's exporting threads in the child processes of a server."""
 
 import sys
 import weakref
 from typing import Any
 
-THREAD_PREFIX = "OtelBatch"
-"""Begins the names of the threads of BatchSpanProcessor and BatchLogRecordProcessor. Both start
-theirs anew in a forked child, with an empty queue (`_at_fork_reinit` in opentelemetry-sdk)."""
+THREAD_PREFIXES = ("OtelBatch", "OtelPeriodicExportingMetricReader")
+"""Begin the names of the threads that export spans, logs and metrics. Each starts anew in a forked
+child (`_at_fork_reinit` in opentelemetry-sdk)."""
 _FLUSH_MS = 5000
 _GLOBAL_PROVIDERS = (
     ("opentelemetry.trace", "get_tracer_provider"),
     ("opentelemetry._logs", "get_logger_provider"),
+    ("opentelemetry.metrics", "get_meter_provider"),
 )
 
 providers: weakref.WeakSet[Any] = weakref.WeakSet()

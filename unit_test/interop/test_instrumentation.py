@@ -205,6 +205,35 @@ def test_one_trace_spans_a_gateway_and_two_services(start, tmp_path, processes):
     assert len(ends) == 5
 
 
+FORKS = f"""
+import libevrpc, os
+from opentelemetry import metrics
+
+class Shop:
+    def pid(self):
+        metrics.get_meter("shop").create_counter("orders").add(1, {{"pid": os.getpid()}})
+        return os.getpid()
+
+server = libevrpc.RpcServer("{HOST}:0", processes=2, drain_s=0)
+server.add_object(Shop())
+with server, libevrpc.RpcClient(server.address, timeout_s=60) as client:
+    pid = client.call("Shop.pid")
+print("ended after a call of", pid)
+"""
+
+
+@pytest.mark.slow
+def test_a_program_forks_under_the_agent_and_its_children_export_at_their_end(start, tmp_path):
+    (tmp_path / "forks.py").write_text(FORKS)
+    never = dict.fromkeys(("OTEL_BSP_SCHEDULE_DELAY", "OTEL_METRIC_EXPORT_INTERVAL"), "3600000")
+    words = AGENT, sys.executable, "forks.py"
+    out = start("forks", *words, OTEL_METRICS_EXPORTER="console", **never)
+    wait_until(lambda: re.search(r"call of \d+\n", out.read_text()), START_S)
+    pid = re.search(r"call of (\d+)", text := out.read_text())[1]
+    assert f'"pid": {pid}\n' in text
+    assert '"kind": "SpanKind.SERVER"' in text
+
+
 GRPCIO = f"""
 import concurrent.futures, grpc
 from opentelemetry import trace
