@@ -4,15 +4,18 @@ import logging
 import threading
 import weakref
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.interception import Call
 from libevrpc.call.variables import clear_in_new_threads
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, RpcError, StatusCode
+from libevrpc.net.addresses import UNIX_PREFIX
 from libevrpc.observe import exporters
 from libevrpc.observe.metrics import BUCKETS_S
 from libevrpc.observe.oneline import one_line
+from libevrpc.registry.targets import DIRECT, parse_target
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
@@ -123,8 +126,40 @@ def _leave_trace() -> None:
     context.attach(context.Context())
 
 
+def _address_attributes(prefix: str, address: str) -> dict[str, str | int]:
+    """Return the host and port of an address, or the path of its Unix socket."""
+    if path := address.partition(UNIX_PREFIX)[2]:  # A server's peer has words before the prefix.
+        return {f"{prefix}.address": path}
+    host, _, port = address.rpartition(":")
+    if not port.isdecimal():
+        return {}
+    return {f"{prefix}.address": host.strip("[]"), f"{prefix}.port": int(port)}
+
+
+@lru_cache(maxsize=1024)
+def _target_attributes(text: str, service: str) -> dict[str, str | int]:
+    """Return the name of a client's group of servers: one host, or else the whole target."""
+    try:
+        target = parse_target(text)
+    except ConfigError:  # The client of a test may have no target.
+        return {}
+    if target.scheme in (DIRECT, "dns"):
+        return _address_attributes("server", target.endpoints[0].address)
+    return {"server.address": target.naming(service)}
+
+
+def _error_type(error: BaseException) -> str:
+    """Return the status of an error that has one, and else the full name of its class."""
+    if isinstance(error, RpcError) or not isinstance(error, Exception):
+        return status_of(error).name
+    return f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
+
+
 class Tracing:
     """Makes a span of every call, and passes the trace context on in the metadata.
+
+    The spans follow OpenTelemetry's semantic conventions 1.46 for RPC, and those for gRPC where the
+    general ones leave a choice.
 
     Args:
         provider: an OpenTelemetry tracer provider; by default the global one.
@@ -153,8 +188,11 @@ class Tracing:
         parent = propagate.extract(call.metadata) if serves else None
         # The names of opentelemetry.semconv.attributes.rpc_attributes, then two deprecated ones.
         method = f"{call.service}/{call.method}"
-        names = {"rpc.system.name": "libevrpc", "rpc.method": method}
+        names: dict[str, str | int] = {"rpc.system.name": "libevrpc", "rpc.method": method}
         names |= {"rpc.system": "libevrpc", "rpc.service": call.service}
+        if not serves:  # Samplers see only the attributes that a span has at its start.
+            target = call._holder_.settings._resources._target  # noqa: SLF001 - nothing else has it
+            names |= _target_attributes(target, call.service)
         kind = trace.SpanKind.SERVER if serves else trace.SpanKind.CLIENT
         span = self._tracer.start_span(method, parent, kind, names)
         token = context.attach(trace.set_span_in_context(span, parent))
@@ -165,16 +203,12 @@ class Tracing:
         except BaseException as exc:
             code = status_of(exc)
             if not serves or code in _SERVER_FAULTS:
-                span.set_status(trace.StatusCode.ERROR, one_line(str(exc)))
-                span.set_attribute("error.type", code.name)
+                text = exc.text if isinstance(exc, RpcError) else exc  # without the status
+                span.set_status(trace.StatusCode.ERROR, one_line(str(text)))
+                span.set_attribute("error.type", _error_type(exc))
             raise
         finally:
             context.detach(token)
-            host, _, port = call.controller.peer.rpartition(":")
-            if port.isdecimal():
-                other = "client" if serves else "server"
-                span.set_attributes(
-                    {f"{other}.address": host.strip("[]"), f"{other}.port": int(port)}
-                )
+            span.set_attributes(_address_attributes("network.peer", call.controller.peer))
             span.set_attributes({"rpc.status_code": code.name, "rpc.grpc.status_code": int(code)})
             span.end()
