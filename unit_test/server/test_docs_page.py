@@ -15,10 +15,13 @@ import pytest
 
 import libevrpc
 from libevrpc import HttpReply, RpcError, StatusCode, testing
+from libevrpc.call.contract import contract_of
+from libevrpc.call.service import services_in
 from libevrpc.gen import health_pb2
 from libevrpc.server.monitoring.docs import docs_page
 from libevrpc.server.server import parts_of
 from libevrpc.server.services.offers import ObjectOffer
+from unit_test.support.manual import ROOT, blocks_of
 from unit_test.support.pages import get
 from unit_test.support.rpc import ECHO, WAIT_S, echo_pb2, wait_until
 
@@ -279,6 +282,10 @@ def check_streams(browser, shop, server):
     assert follow.texts("li")[1] == f'"{"x" * 4999} … and 995002 more characters'
 
     follow.call()
+    shop.news.put(None)
+    assert follow.ends_with("OK") == "No responses"
+
+    follow.call()
     shop.news.put(["a"])
     shop.news.put(RpcError(StatusCode.ABORTED, "no more"))
     assert "no more" in follow.ends_with("ABORTED")
@@ -303,6 +310,56 @@ def check_access_rules(browser):
     assert refund.ends_with("OK").startswith("true")
 
 
+def check_the_services_of_the_readme(browser):
+    names = {"__name__": __name__}
+    for block in blocks_of((ROOT / "README.md").read_text()):
+        if "@libevrpc.service" in block.text:
+            exec(block.text, names)
+    kinds = [each for each in names.values() if isinstance(each, type) and services_in(each)]
+    assert kinds
+    with testing.serve(*(each() for each in kinds)) as served:
+        browser.get(f"http://{served.address}/docs")
+        for kind in kinds:
+            for name in contract_of(kind).methods:
+                (row := Row(browser, name, kind.__name__)).call()
+                row.ends_with("OK")
+
+
+def check_changed_methods(browser):
+    @libevrpc.service(name="Till")
+    class Old:
+        def same(self) -> int:
+            return 1
+
+        def add(self, one: int) -> int: ...
+        def gone(self) -> int: ...
+
+    @libevrpc.service(name="Till")
+    class New:
+        def same(self) -> int: ...
+
+        def add(self, one: int, other: int = 2) -> int:
+            return one + other
+
+    def texts(selector):
+        script = "return [...document.querySelectorAll(arguments[0])].map(e => e.textContent)"
+        return browser.execute_script(script, selector)
+
+    with testing.serve(Old()) as served:
+        browser.get(f"http://{served.address}/docs")
+        (same := Row(browser, "same", "Till")).call()
+        assert same.ends_with("OK") == "1"
+        Row(browser, "add", "Till")
+        fill(browser, browser.find_element("css selector", "[id='Till/add'] textarea"), '{"one":5}')
+        served.server.remove_service("Till")
+        served.server.add_object(New())
+        signatures = ["same() -> int", "add(one: int, other: int = 2) -> int"]
+        wait_until(lambda: texts(".method > summary > code") == signatures)
+        wait_until(lambda: len(texts(".send")) == 2)
+        browser.find_element("css selector", "[id='Till/add'] .send").send_keys("\n")
+        wait_until(lambda: texts(".output") == ["1", "7"])
+
+
 @pytest.mark.slow
 def test_in_a_browser(browser, tmp_path):
     (path := tmp_path / "tokens").touch(0o600)
@@ -320,5 +377,7 @@ def test_in_a_browser(browser, tmp_path):
         shown = browser.find_elements("css selector", ".method:not([hidden]) > summary b")
         assert [each.text for each in shown] == ["refund"]
         assert browser.find_elements("tag name", "img") == []
-        # Chromium logs each refused call, and nothing else may be there.
-        assert [each for each in browser.get_log("browser") if each["source"] != "network"] == []
+    check_the_services_of_the_readme(browser)
+    check_changed_methods(browser)
+    # Chromium logs each refused call, and nothing else may be there.
+    assert [each for each in browser.get_log("browser") if each["source"] != "network"] == []

@@ -4,8 +4,9 @@ const EVENTS_MAX = 200; // A stream shows only its newest responses.
 const EVENT_CHARACTERS_MAX = 5000;
 const RESULT_CHARACTERS_MAX = 200000;
 const PAINT_MS = 50; // The responses that arrive within this time are shown together.
+const REFRESH_MS = 2000; // A restarted server may have other methods.
 
-const described = JSON.parse(document.getElementById("data").textContent);
+let data = document.getElementById("data").textContent, described;
 // The page's folder has a proxy's prefix. `fetch` would refuse the password of a relative URL.
 const base = location.origin + location.pathname.replace(/[^/]*$/, "");
 
@@ -73,6 +74,7 @@ function jsonBlock(json) {
 // -- calls --------------------------------------------------------------------------------
 
 const token = make("input", {id: "token", type: "password", autocomplete: "off", placeholder: "Calls need it too"});
+let acceptedToken = "";
 const moreHeaders = make("textarea", {
   id: "headers", rows: 1, spellcheck: false, placeholder: "X-Meta-Key: value",
 });
@@ -121,6 +123,7 @@ class Outcome {
 
   end(word, className, httpStatus) {
     this.paint();
+    if (this.responses === 0) this.count.textContent = "No responses";
     const ms = performance.now() - this.beganMs;
     const facts = [httpStatus && `HTTP ${httpStatus}`, ms < 1000 ? `${ms.toFixed(0)} ms` : `${(ms / 1000).toFixed(1)} s`];
     this.status.replaceChildren(make("b", {className}, word), ` ${facts.filter(Boolean).join(" · ")}`);
@@ -219,8 +222,9 @@ async function readReply(reply, outcome) {
 async function call(method, body, signal, outcome) {
   try {
     outcome.showCommand(curlCommand(method, body));
-    const headers = headersFor(method, token.value.trim());
+    const bearer = token.value.trim(), headers = headersFor(method, bearer);
     const reply = await fetch(method.url, {method: "POST", headers, body, signal});
+    if (reply.status !== 401) acceptedToken = bearer;
     const isStream = reply.headers.get("Content-Type")?.startsWith("text/event-stream");
     await (isStream ? readStream : readReply)(reply, outcome);
   } catch (error) {
@@ -277,8 +281,7 @@ function fieldTable(rows) {
 }
 
 function methodBody(method) {
-  const fields = method.fields.flatMap(index => described.types[index]);
-  const types = method.types.map(index => described.types[index]).join("\n\n");
+  const {fields, types} = method;
   return make("div", {className: "body"},
     method.doc && make("div", {className: "doc"}, ...prose(method.doc)),
     method.refusal ? make("p", {className: "refusal"}, method.refusal) : callForm(method),
@@ -286,20 +289,34 @@ function methodBody(method) {
     types && make("details", {open: true}, make("summary", {}, "Types"), block(types)));
 }
 
+const rowsByPath = new Map(); // It keeps the row of a method that is absent for a while.
+
+// Return the row of a method, and the words that find it. An unchanged method keeps its row.
 function methodRow(service, method) {
   const path = [service.name, method.name].map(encodeURIComponent).join("/");
+  method.fields = method.fields.flatMap(index => described.types[index]);
+  method.types = method.types.map(index => described.types[index]).join("\n\n");
+  const words = `${service.name}.${method.name} ${service.name}/${method.name} ${method.doc}`.toLowerCase();
+  const earlier = rowsByPath.get(path), version = JSON.stringify(method);
+  if (earlier?.version === version) return {row: earlier, words};
   const badge = (text, title) => make("span", {className: "badge", title}, text);
-  const row = make("details", {className: "method", id: path}, make("summary", {},
+  const row = make("details", {className: "method", id: path, version}, make("summary", {},
     make("code", {}, make("b", {}, method.name), make("wbr"), method.signature),
     method.streams && badge("stream", ""),
     method.restricted && badge("restricted", "The server's access rules name who may call it."),
     make("span", {className: "first-line"}, ...prose(method.doc.split("\n")[0]))));
   // The form is made at the first opening, which keeps a page with hundreds of methods quick.
-  row.addEventListener("toggle", () => row.append(methodBody({...method, url: base + path})), {once: true});
+  row.addEventListener("toggle", () => {
+    row.append(methodBody({...method, url: base + path}));
+    const [typed, request] = [earlier, row].map(each => each?.querySelector("textarea"));
+    if (typed && request && typed.value !== typed.defaultValue) request.value = typed.value;
+  }, {once: true});
+  row.open = earlier?.open ?? false;
+  rowsByPath.set(path, row);
   row.firstChild.onclick = () => {
     if (!row.open) history.replaceState(null, "", `#${path}`);
   };
-  return {row, words: `${service.name}.${method.name} ${service.name}/${method.name} ${method.doc}`.toLowerCase()};
+  return {row, words};
 }
 
 function serviceSection(service) {
@@ -311,7 +328,8 @@ function serviceSection(service) {
   return {section, rows};
 }
 
-const sections = described.services.map(serviceSection);
+let sections = [];
+const tokenLabel = make("label", {}, "Token", token);
 const filter = make("input", {id: "filter", type: "search", autocapitalize: "off", placeholder: "Name or docstring"});
 const nothing = make("p", {role: "status"});
 
@@ -325,6 +343,31 @@ function applyFilter() {
   nothing.textContent = sections.every(each => each.section.hidden) ? reason : "";
 }
 
+function showServices() {
+  const earlier = sections;
+  described = JSON.parse(data);
+  sections = described.services.map(serviceSection);
+  for (const {section} of earlier) section.remove();
+  nothing.after(...sections.map(each => each.section));
+  if (described.needsToken) filter.parentNode.after(tokenLabel);
+  applyFilter();
+}
+
+// A browser may have forgotten the page's password, and would ask for it in a dialog after each 401.
+async function refresh() {
+  const headers = described.needsToken ? {Authorization: `Bearer ${acceptedToken}`} : {};
+  const waits = document.hidden || (described.needsToken && !acceptedToken);
+  const reply = waits ? null : await fetch(base + "docs", {headers}).catch(() => null);
+  if (reply?.status === 401) return;
+  const page = reply?.ok ? await reply.text().catch(() => "") : "";
+  const newest = page.match(/ id="data">([^<]*)</)?.[1];
+  if (newest && newest !== data) {
+    data = newest;
+    showServices();
+  }
+  setTimeout(refresh, REFRESH_MS);
+}
+
 function openLinkedMethod() {
   const row = document.getElementById(location.hash.slice(1));
   if (!row?.matches(".method")) return;
@@ -336,11 +379,10 @@ document.querySelector("h1").textContent = document.title = `Methods of ${locati
 document.querySelector("main").append(
   make("div", {className: "tools"},
     make("label", {}, "Filter", filter),
-    described.needsToken && make("label", {}, "Token", token),
     make("label", {}, "Further headers, one on each line", moreHeaders)),
-  nothing,
-  ...sections.map(each => each.section));
+  nothing);
 filter.oninput = applyFilter;
 window.onhashchange = openLinkedMethod;
-applyFilter();
+showServices();
 openLinkedMethod();
+setTimeout(refresh, REFRESH_MS);
