@@ -12,7 +12,7 @@ state_file.py        files that survive a restart, such as cached endpoints
 backends/            an adapter for each registry
 
 An adapter for another registry supplies two session classes. etcd, Consul and HTTP registries share
-http_client.py, and with TLS, etcd's requests are translated to gRPC (backends/etcd/grpc_client.py).
+http_client.py.
 
 A server's threads `libevrpc-report` and `libevrpc-announce` write to centers and to other
 registries, a client's `libevrpc-pull` and `libevrpc-watch` read from them, and `libevrpc-state`

@@ -39,6 +39,7 @@ _CONSUL_VARIABLES = {
 }
 """Option -> the variable that Consul's own client reads for it (api/api.go)."""
 _FILES = ("tls_ca_file", "tls_cert_file", "tls_key_file")
+_CLOSED = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 # These are the numbers X509_V_ERR_* of OpenSSL's x509_vfy.h.
 _OUT_OF_DATE = (9, 10)
@@ -46,9 +47,7 @@ _WRONG_PURPOSE = 26
 _WRONG_NAME = (62, 64)
 
 
-def tls_of(
-    target: Target, settings: ServerSettings | ClientSettings, alpn: tuple[str, ...] = ()
-) -> RegistryTls | None:
+def tls_of(target: Target, settings: ServerSettings | ClientSettings) -> RegistryTls | None:
     """Return the TLS that a target or `registry_tls` asks for; None: use plaintext.
 
     With that setting, the program's own files stand in for those that nothing else names.
@@ -70,7 +69,7 @@ def tls_of(
     options.pop("tls", None)
     own = _own_files(settings, options) if settings.registry_tls == "required" else {}
     try:
-        return RegistryTls(**options, **own, alpn=alpn)
+        return RegistryTls(**options, **own)
     except ConfigError as exc:
         sources = [_CONSUL_VARIABLES[name] for name in variables]
         sources += ["the program's TLS files"] if own else []
@@ -118,7 +117,6 @@ class RegistryTls:
         tls_cert_file: the client certificate; empty: none.
         tls_key_file: its key; empty: the key is in `tls_cert_file`.
         tls_server_name: the name in the registry's certificates; empty: the host that is dialled.
-        alpn: the protocols to offer.
         context: returns the context for the files as they are now.
 
     Raises:
@@ -129,7 +127,6 @@ class RegistryTls:
     tls_cert_file: str = ""
     tls_key_file: str = ""
     tls_server_name: str = ""
-    alpn: tuple[str, ...] = ()
     context: Reloading[ssl.SSLContext] = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -153,8 +150,6 @@ class RegistryTls:
         if self.tls_cert_file:
             option = "tls_key_file" if self.tls_key_file else "tls_cert_file"
             read_secrets(getattr(self, option), option)
-        if self.alpn:
-            context.set_alpn_protocols(self.alpn)
         context.sslsocket_class = RegistrySocket
         return context
 
@@ -215,9 +210,11 @@ class RegistrySocket(ssl.SSLSocket):
         except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise
         except OSError as exc:
-            if cause := self._cause(exc):
-                raise _tls_error(cause) from None
-            raise
+            if not (cause := self._cause(exc)):
+                raise
+            # A registry may also close a new connection because it has too many.
+            is_dropped = isinstance(exc, _CLOSED) and self.cipher() is None
+            raise _tls_error(cause, ConnectionResetError if is_dropped else OSError) from None
 
     def _cause(self, exc: OSError) -> str:
         """Return why TLS has failed, and what would be right; empty: TLS is not the cause."""
@@ -242,8 +239,8 @@ class RegistrySocket(ssl.SSLSocket):
                 " plaintext is acceptable, replace the target's tls options and registry_tls by"
                 " the option tls=off"
             )
-        is_closed = isinstance(exc, ConnectionError | ssl.SSLEOFError | ssl.SSLZeroReturnError)
-        if not is_closed and alert != "handshake failure":  # TLS 1.2 has no better alert
+        # TLS 1.2 has no better alert than this one for a missing certificate.
+        if not isinstance(exc, _CLOSED) and alert != "handshake failure":
             return reason or str(exc)
         if self._shaken_s and monotonic_s() - self._shaken_s > REFUSAL_WITHIN_S:
             return ""
@@ -253,8 +250,8 @@ class RegistrySocket(ssl.SSLSocket):
         )
 
 
-def _tls_error(cause: str) -> OSError:
-    return OSError(Errno.TLS, f"TLS: {one_line(cause)}")
+def _tls_error(cause: str, kind: type[OSError] = OSError) -> OSError:
+    return kind(Errno.TLS, f"TLS: {one_line(cause)}")
 
 
 def _refusal_of_registry(exc: ssl.SSLCertVerificationError, options: RegistryTls) -> str:

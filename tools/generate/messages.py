@@ -38,7 +38,6 @@ SOURCES = (
     Source("libevrpc/proto/center.proto", "libevrpc/center.proto", "libevrpc/gen"),
     Source("libevrpc/proto/mprpc.proto", "libevrpc/mprpc.proto", "libevrpc/gen"),
     Source("libevrpc/proto/lars.proto", "libevrpc/lars.proto", "libevrpc/gen"),
-    Source("libevrpc/proto/etcd.proto", "libevrpc/etcd.proto", "libevrpc/gen"),
     Source("libevrpc/proto/health.proto", "libevrpc/health.proto", "libevrpc/gen"),
     Source("libevrpc/proto/reflection.proto", "libevrpc/reflection.proto", "libevrpc/gen"),
     Source("libevrpc/proto/xds.proto", "libevrpc/xds.proto", "libevrpc/gen"),

@@ -40,6 +40,8 @@ class EtcdCluster(Cluster):
     """
 
     kind = "etcd"
+    token = "etcd-cluster"
+    """Members without data derive the cluster's id from this."""
 
     def __init__(
         self,
@@ -62,7 +64,7 @@ class EtcdCluster(Cluster):
             *("--listen-client-urls", client, "--advertise-client-urls", client),
             *("--listen-peer-urls", peers[node], "--initial-advertise-peer-urls", peers[node]),
             *("--initial-cluster", ",".join(f"n{i}={url}" for i, url in peers.items())),
-            *("--initial-cluster-state", "new"),
+            *("--initial-cluster-state", "new", "--initial-cluster-token", self.token),
             *("--heartbeat-interval", str(self.profile.heartbeat_ms)),
             *("--election-timeout", str(self.profile.election_ms)),
             *("--logger", "zap", "--log-outputs", "stderr"),

@@ -1,7 +1,6 @@
 """A string that is not UTF-8 makes a message unreadable, also for protobuf in pure Python."""
 
 from contextlib import closing
-from types import SimpleNamespace
 
 import pytest
 
@@ -11,8 +10,6 @@ from libevrpc import RpcError, StatusCode
 from libevrpc.gen import center_pb2
 from libevrpc.protocols.prpc.codec import encode_reply
 from libevrpc.registry.backends.center.link import CenterLink
-from libevrpc.registry.backends.etcd.grpc_client import _GrpcConnection
-from libevrpc.registry.http_client import HttpError
 from unit_test.support.channel import Fake
 from unit_test.support.rpc import WAIT_S
 
@@ -40,12 +37,6 @@ def test_a_center_refuses_the_xds_request():
     with pytest.raises(RpcError) as raised:
         _parsed(REPORT)
     assert raised.value.code is StatusCode.INVALID_ARGUMENT
-
-
-def test_the_answer_of_etcd_is_an_error():
-    method = SimpleNamespace(response=center_pb2.ReportRequest)
-    with pytest.raises(HttpError, match="not one of etcd"):
-        _GrpcConnection._decoded(SimpleNamespace(_call=SimpleNamespace(method=method)), REPORT)  # noqa: SLF001
 
 
 @pytest.mark.live

@@ -151,10 +151,11 @@ def test_a_refusal_is_not_repeated_at_another_member() -> None:
     [
         json_answer({"error": "etcdserver: corrupt cluster", "code": 15}, "500 Server Error"),
         json_answer({"error": "context canceled", "code": 1}, "408 Request Timeout"),
+        json_answer({"message": "etcdserver: rpc not supported for learner", "code": 9}, "400 Bad"),
         json_answer({"header": CLUSTER, "responses": [5]}),
         b"",
     ],
-    ids=["only the status", "only the code", "invalid answer", "no answer"],
+    ids=["only the status", "only the code", "learner of 3.6", "invalid answer", "no answer"],
 )
 def test_the_failure_of_a_member_leads_to_another_one(failure: bytes) -> None:
     answers = [failure, json_answer({"header": CLUSTER, "succeeded": True})]
@@ -238,14 +239,25 @@ def test_a_member_that_has_answered_before_is_not_taken_for_another_program() ->
             gateway.ask(PATH, {})
 
 
-def test_members_of_two_clusters_are_refused() -> None:
-    answers = [GOOD, {**GOOD, "header": {**CLUSTER, "cluster_id": "255"}}]
+def test_another_cluster_is_followed_only_after_the_known_one_has_failed_for_long(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now_s = [monotonic_s()]
+    monkeypatch.setattr(etcd_gateway, "OTHER_CLUSTER_AFTER_S", 1000.0)
+    monkeypatch.setattr(etcd_gateway, "monotonic_s", lambda: max(now_s[0], monotonic_s()))
+    other = {**GOOD, "header": {**CLUSTER, "cluster_id": "255"}}
+    answers = [GOOD, other, GOOD, other, other]
     with (
         Peers(lambda sock: saying(json_answer(answers.pop(0)))(sock)) as peers,
         closing(gateway_of(peers.address)) as gateway,
     ):
-        gateway.ask(PATH, {})
-        with pytest.raises(RegistryError, match="cluster ff.* 7"):
+        for _ in range(2):  # An answer of the known cluster starts the time again.
+            gateway.ask(PATH, {})
+            with pytest.raises(RegistryError, match="cluster ff.* 7") as failed:
+                gateway.ask(PATH, {})
+            assert not isinstance(failed.value, SessionLost)
+            now_s[0] += 2000.0
+        with pytest.raises(SessionLost, match="cluster ff.* 7"):
             gateway.ask(PATH, {})
 
 

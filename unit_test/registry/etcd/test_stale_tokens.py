@@ -26,6 +26,7 @@ from unit_test.registry.etcd.test_gateway import (
     STREAM_HEAD,
     json_answer,
     receive,
+    saying,
     secret,
 )
 from unit_test.support.peers import Peers
@@ -152,6 +153,17 @@ def test_a_refusal_with_a_new_token_is_reported(guarded: Guarded, target: Target
             with pytest.raises(RefusedError, match=INVALID):
                 ask()
             assert guarded.logins <= 2
+
+
+def test_authentication_may_be_turned_on_between_two_requests(tmp_path: Path) -> None:
+    off = refusal("v2", "", 9, "etcdserver: authentication is not enabled")[1]
+    no_user = refusal("v2", "", 3, "etcdserver: user name is empty")[1]
+    answers = [json_answer(each, "400 Bad Request") for each in (off, no_user)]
+    answers += [json_answer({"header": CLUSTER, "token": "token.1"}), json_answer(GOOD)]
+    with Peers(saying(*answers)) as peers:
+        target = target_for(peers.address, expiry=30, auth_file=secret(tmp_path, "bob:pw"))
+        with closing(EtcdGateway(options_of(target))) as gateway:
+            assert gateway.ask("/v3/lease/grant", {}).lease == 12
 
 
 @pytest.mark.slow

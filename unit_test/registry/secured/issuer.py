@@ -45,12 +45,12 @@ class Issuer:
         return ServerFiles(self.path, self._write("cert", cert), self._write("key", pkcs8))
 
     def server(self, **more: Any) -> ServerFiles:
-        """Write the files of a registry. They have no common name, which etcd's gateway refuses."""
+        """Write the files of a registry."""
         return self.issue(NAME, "127.0.0.1", HOST, **more)
 
-    def client(self, user: str = "app", **more: Any) -> dict[str, Path]:
+    def client(self, **more: Any) -> dict[str, Path]:
         """Write the files of a client; return the options of a target that name them."""
-        files = self.issue(common_name=user, **more)
+        files = self.issue(**more)
         return {"tls_ca_file": files.ca, "tls_cert_file": files.cert, "tls_key_file": files.key}
 
     def _for_servers_only(self, pem: bytes) -> bytes:
@@ -64,6 +64,10 @@ class Issuer:
             datetime(2001, 1, 1, tzinfo=UTC),
             datetime(2999, 1, 1, tzinfo=UTC),
         ).add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=True)
+        names = old.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        issuer_key = old.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
+        for kept in (names, issuer_key):
+            builder = builder.add_extension(kept.value, kept.critical)
         key: Any = serialization.load_pem_private_key(self._ca.private_key_pem.bytes(), None)
         return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 

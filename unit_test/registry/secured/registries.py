@@ -66,7 +66,9 @@ def _etcd(folder: Path, files: ServerFiles) -> Iterator[Secured]:
     require(etcd.missing())
     with QuickEtcd(folder, 1, etcd.FAST, files) as cluster:
         enable_users(cluster)
-        yield Secured(f"etcd://{cluster.hosts()}", cluster.hosts())
+        write_secret(folder / "user", "etcd", "app:pw")
+        address = cluster.hosts()
+        yield Secured(with_options(f"etcd://{address}", auth_file=folder / "user"), address)
 
 
 @contextmanager

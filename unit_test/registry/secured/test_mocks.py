@@ -4,18 +4,13 @@ import socket
 import ssl
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from h2.config import H2Configuration
-from h2.connection import H2Connection
-from h2.events import StreamEnded
 
-from libevrpc.gen import etcd_pb2
 from libevrpc.net.addresses import parse_endpoint
 from libevrpc.registry import tls as tls_module
-from libevrpc.registry.backends.etcd.gateway import EtcdGateway, EtcdOptions
 from libevrpc.registry.backends.http.adapter import HttpLink
 from libevrpc.registry.backends.zookeeper.session import SessionOptions, _Handler
 from libevrpc.registry.session import RegistryError
@@ -28,10 +23,6 @@ from unit_test.support.rpc import WAIT_S, wait_until
 pytestmark = pytest.mark.live
 
 Script = Callable[[ssl.SSLSocket], object]
-Respond = Callable[[H2Connection, int], object]
-HEAD = [(":status", "200"), ("content-type", "application/grpc")]
-GRANTED = etcd_pb2.LeaseResponse(header={"cluster_id": 7}, ID=5).SerializeToString()
-CREATED = etcd_pb2.WatchResponse(header={"cluster_id": 7}, created=True).SerializeToString()
 
 
 @pytest.fixture
@@ -188,107 +179,3 @@ def test_a_frozen_server_of_zookeeper_gets_only_its_share_of_the_session(tls: Re
         handler = _Handler(SessionOptions(",".join([peers.address, *others]), 100.0, tls=tls))
         with pytest.raises(OSError, match="no handshake in time"):  # the whole time fails the test
             handler.create_connection(address=("127.0.0.1", peers.port), timeout=100.0)
-
-
-# -- etcd -------------------------------------------------------------------------------
-
-
-def message(h2: H2Connection, stream: int, payload: bytes) -> None:
-    h2.send_headers(stream, HEAD)
-    h2.send_data(stream, b"\0" + len(payload).to_bytes(4) + payload)
-
-
-def status(h2: H2Connection, stream: int, code: int, head: bool = False) -> None:
-    trailers = [("grpc-status", str(code)), ("grpc-message", "the reason")]
-    h2.send_headers(stream, HEAD * head + trailers, end_stream=True)
-
-
-def grant(h2: H2Connection, stream: int, payload: bytes = GRANTED) -> None:
-    message(h2, stream, payload)
-    status(h2, stream, 0)
-
-
-def responding(*responses: Respond) -> Script:
-    """Answer the requests of all connections in turn; a response may return bytes to add."""
-    left = list(responses)
-
-    def script(sock: ssl.SSLSocket) -> None:
-        h2 = H2Connection(H2Configuration(client_side=False))
-        h2.initiate_connection()
-        while data := sock.recv(65536):
-            ended = [each for each in h2.receive_data(data) if isinstance(each, StreamEnded)]
-            more = [left.pop(0)(h2, each.stream_id) or b"" for each in ended]
-            sock.sendall(h2.data_to_send() + b"".join(more))
-
-    return script
-
-
-def goaway(last_stream: int) -> bytes:
-    return b"\0\0\x08\x07\0\0\0\0\0" + last_stream.to_bytes(4) + bytes(4)
-
-
-@contextmanager
-def member(issuer: Issuer, script: Script) -> Iterator[tuple[EtcdGateway, Peers]]:
-    with tls_peers(server_context(issuer.server()), script) as peers:
-        options = EtcdOptions(
-            (parse_endpoint(peers.address),), 10, tls=RegistryTls(str(issuer.path))
-        )
-        with closing(EtcdGateway(options, WAIT_S)) as gateway:
-            yield gateway, peers
-
-
-def answer_http_1(sock: ssl.SSLSocket) -> None:
-    sock.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-    read_to_end(sock)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("script", "words"),
-    [
-        (answer_http_1, "seems to be no etcd .*does not answer with HTTP/2"),
-        (responding(lambda h2, n: status(h2, n, 12, head=True)), "has no API v3 of etcd"),
-        (responding(lambda h2, n: grant(h2, n, b"\xff")), "message that is not one of etcd"),
-        (responding(lambda h2, n: status(h2, n, 14, head=True)), r"\d: the reason"),
-        (responding(lambda h2, n: status(h2, n, 7, head=True)), "refuses: the reason"),
-        (responding(lambda h2, n: h2.close_connection(2)), "HTTP/2 error 2"),
-    ],
-)
-def test_an_unusable_member_is_named(issuer: Issuer, script: Script, words: str) -> None:
-    with member(issuer, script) as (gateway, _), pytest.raises(RegistryError, match=words):
-        gateway.ask("/v3/lease/grant", {})
-
-
-def hang_up(h2: H2Connection, stream: int) -> None:
-    raise ConnectionResetError  # `Peers` closes the socket
-
-
-@pytest.mark.parametrize("end", [lambda h2, n: goaway(n - 2), hang_up])
-def test_a_request_on_an_ended_connection_is_repeated(issuer: Issuer, end: Respond) -> None:
-    with member(issuer, responding(grant, end, grant)) as (gateway, peers):
-        assert [gateway.ask("/v3/lease/grant", {}).lease for _ in range(2)] == [5, 5]
-        assert peers.accepted == 2
-
-
-@pytest.mark.parametrize("end", [lambda h2, n: goaway(n), lambda h2, n: status(h2, n, 0)])
-def test_a_watch_ends_when_its_member_stops(issuer: Issuer, end: Respond) -> None:
-    watching = threading.Event()
-
-    def script(sock: ssl.SSLSocket) -> None:
-        def confirm_and_end(h2: H2Connection, stream: int) -> object:
-            message(h2, stream, CREATED)
-            sock.sendall(h2.data_to_send())
-            assert watching.wait(WAIT_S)
-            return end(h2, stream)
-
-        responding(confirm_and_end)(sock)
-
-    with (
-        member(issuer, script) as (gateway, _),
-        closing(gateway.watch("YQ==", "Yg==", 1)) as stream,
-    ):
-        assert [each.created for each in stream.take()] == [True]
-        assert stream.take() == []
-        watching.set()
-        with pytest.raises(RegistryError, match="ends the watch: the member stops"):
-            wait_until(stream.take)

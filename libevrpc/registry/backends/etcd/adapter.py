@@ -81,8 +81,6 @@ EXPIRY_S = 10
 """The lease's time if the target sets none."""
 EXPIRY_MIN_S = 2
 """The shortest lease that etcd grants, with its usual election times."""
-ALPN = ("h2",)
-"""With TLS, requests go to etcd's gRPC API."""
 OWN_ROOT = "/libevrpc"
 TINYRPC_ROOT = "/_tinyrpc_/registr"
 
@@ -790,7 +788,7 @@ def registrar(target: Target, settings: ServerSettings) -> SessionRegistrar:
     """
     layout_of(target)
     credentials_of(options_of(target))
-    tls = tls_of(target, settings, ALPN)
+    tls = tls_of(target, settings)
     return SessionRegistrar(target.text, lambda: EtcdAnnounceSession(target, tls))
 
 
@@ -802,7 +800,7 @@ def resolver(target: Target, service: str, settings: ClientSettings) -> SessionR
     """
     layout_of(target)
     credentials_of(options_of(target))
-    tls = tls_of(target, settings, ALPN)
+    tls = tls_of(target, settings)
     warned: set[tuple[bytes, bytes]] = set()
     return SessionResolver(
         target.text,

@@ -1,13 +1,10 @@
-"""Send requests to the members of etcd's JSON gateway, and open watches there.
-
-With TLS, `grpc_client.py` takes the gateway's place.
-"""
+"""Send requests to the members of etcd's JSON gateway, and open watches there."""
 
 import json
+import math
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import read_secrets
@@ -31,11 +28,8 @@ from libevrpc.registry.http_client import (
     Request,
     requires_tls,
 )
-from libevrpc.registry.session import RegistryError
+from libevrpc.registry.session import RegistryError, SessionLost
 from libevrpc.registry.tls import ADD_TLS, MAY_NEED_TLS, RegistryTls
-
-if TYPE_CHECKING:
-    from libevrpc.registry.backends.etcd.grpc_client import EtcdGrpcClient
 
 CONNECT_S = 1.0
 ASK_S = 4.0
@@ -44,19 +38,30 @@ MEMBER_MAX_S = 2.0
 """How long one member may take; a frozen one costs this once, then others are asked first."""
 MEMBER_MIN_S = 0.5
 """One member gets at least this time, however short the expiry is."""
+OTHER_CLUSTER_AFTER_S = 5.0
+"""How long the known cluster must fail before another one is followed. An election is shorter."""
 LIMITS = HttpLimits(head_bytes_max=64 << 10, body_bytes_max=64 << 20)
 WATCH_LIMITS = HttpLimits(head_bytes_max=64 << 10, body_bytes_max=64 << 10)
 """The body is that of a refusal. `StreamDecoder` limits the lines of a watch."""
 
 NOT_FOUND = 5
 PERMISSION_DENIED = 7
+UNAVAILABLE = 14
 UNAUTHENTICATED = 16
-_ASK_ANOTHER = (0, 1, 2, 4, 13, 14)
+_ASK_ANOTHER = (0, 1, 2, 4, 9, 13, 14)
 """gRPC codes after which another member may succeed: none given, cancelled, unknown, deadline
-exceeded, internal, unavailable."""
-_TOKEN_EXPIRED = ("invalid auth token", "revision of auth store is old")
-"""Texts for a token that expired, or is older than a restart or a change of the users; etcd does
-not always send `UNAUTHENTICATED` with them."""
+exceeded, failed precondition, internal, unavailable. A learner refuses with 14 up to etcd 3.5, and
+with 9 from 3.6 on. These codes and the texts below are in etcd's api/v3rpc/rpctypes/error.go."""
+_AUTH_IS_OFF = "authentication is not enabled"
+_NO_USER = "user name is empty"
+_NEEDS_TOKEN = (_NO_USER, "invalid auth token", "revision of auth store is old")
+"""Texts for a token that is missing, has expired, or is older than a restart or a change of the
+users; etcd does not always send `UNAUTHENTICATED` with them."""
+_GATEWAY_TLS = (
+    "; if this lasts, check that the member's own certificate has the extended key usage clientAuth"
+    " and a CA in its --trusted-ca-file, since its JSON gateway connects to it as a client"
+)
+"""The advice after the gateway has failed to reach its own member (server/embed/serve.go)."""
 
 
 class RefusedError(RegistryError):
@@ -71,9 +76,9 @@ class RefusedError(RegistryError):
         self.code = code
 
     @property
-    def token_expired(self) -> bool:
+    def needs_token(self) -> bool:
         """True if the request may succeed with a new token."""
-        return self.code == UNAUTHENTICATED or any(each in str(self) for each in _TOKEN_EXPIRED)
+        return self.code == UNAUTHENTICATED or any(each in str(self) for each in _NEEDS_TOKEN)
 
 
 class _MemberError(RegistryError):
@@ -109,13 +114,9 @@ class EtcdOptions:
         """How long one member may take, so that a lease survives a frozen one."""
         return min(MEMBER_MAX_S, max(MEMBER_MIN_S, self.expiry_s / 4.0))
 
-    def client_for(self, member: Endpoint, limits: HttpLimits) -> HttpClient | EtcdGrpcClient:
+    def client_for(self, member: Endpoint, limits: HttpLimits) -> HttpClient:
         """Return a client of one member, which connects at its first request."""
-        if self.tls is None:
-            return HttpClient(member, limits, CONNECT_S)
-        from libevrpc.registry.backends.etcd.grpc_client import EtcdGrpcClient  # loads HTTP/2
-
-        return EtcdGrpcClient(member, self.tls, CONNECT_S)
+        return HttpClient(member, limits, CONNECT_S, self.tls)
 
 
 def credentials_of(options: EtcdOptions) -> tuple[str, str] | None:
@@ -157,6 +158,8 @@ class EtcdGateway:
         self._at = random.randrange(len(options.endpoints))
         self._client = options.client_for(self.member, LIMITS)
         self._cluster = 0
+        self._failing_since_s = math.inf
+        """When a member first failed after the cluster's last answer."""
         self._token = ""
         self.write_unanswered = False
         self._confirmed: set[str] = set()
@@ -173,6 +176,7 @@ class EtcdGateway:
 
         Raises:
             RefusedError: etcd refuses it.
+            SessionLost: another cluster has replaced the known one.
             RegistryError: no member has answered; the text has the reason of each.
         """
         return self._try_members(lambda until_s: self._request(path, body, until_s))
@@ -182,7 +186,7 @@ class EtcdGateway:
 
         Raises:
             RefusedError: etcd refuses it, also with a new token.
-            RegistryError: no member opens one.
+            RegistryError: no member opens one; see also `ask`.
         """
         request = {
             "key": prefix,
@@ -190,15 +194,7 @@ class EtcdGateway:
             "start_revision": str(revision),
             "fragment": True,
         }
-
-        def open_watch(until_s: float) -> EtcdStream:
-            try:
-                return self._open_watch(request, until_s)
-            except _MemberError:
-                self._token = ""  # a refused watch does not always name its token as the reason
-                raise
-
-        return self._try_members(open_watch)
+        return self._try_members(lambda until_s: self._open_watch(request, until_s))
 
     def _try_members[Result](self, ask: Callable[[float], Result]) -> Result:
         until_s = monotonic_s() + ASK_S
@@ -209,6 +205,10 @@ class EtcdGateway:
                 return self._authenticated(ask, until_s)
             except _MemberError as exc:
                 reasons.append(str(exc))
+                self._failing_since_s = min(self._failing_since_s, monotonic_s())
+                # The token may be the reason. A refused watch does not always name it, and after a
+                # restore etcd waits for the token's index (`isValidSimpleToken`, simple_token.go).
+                self._token = ""
                 self.close()
                 self._at = (self._at + 1) % len(self._options.endpoints)
                 self._client = self._options.client_for(self.member, LIMITS)
@@ -230,19 +230,19 @@ class EtcdGateway:
         return min(until_s, monotonic_s() + self._member_s)
 
     def _authenticated[Result](self, ask: Callable[[float], Result], until_s: float) -> Result:
-        """Send a request with a token if one is needed; an expired token is replaced once."""
+        """Send a request with a token if one is needed; if etcd asks for a new one, repeat once."""
         self._log_in(until_s)
         try:
             return ask(until_s)
         except RefusedError as exc:
-            if not self._token or not exc.token_expired:
+            if not self._options.auth_file or not exc.needs_token:
                 raise
         self._token = ""
         self._log_in(until_s)
         return ask(until_s)
 
     def _log_in(self, until_s: float) -> None:
-        """Get a token, if there is none and the target has credentials."""
+        """Get a token if there is none, the target has credentials, and authentication is on."""
         if self._token or not self._options.auth_file:
             return
         try:
@@ -252,7 +252,12 @@ class EtcdGateway:
         assert credentials is not None
         user, password = credentials
         body = {"name": user, "password": password}
-        token = self._request("/v3/auth/authenticate", body, until_s).token
+        try:
+            token = self._request("/v3/auth/authenticate", body, until_s).token
+        except RefusedError as exc:
+            if _AUTH_IS_OFF in str(exc):  # etcd's own client goes on too (client/v3/client.go).
+                return
+            raise
         if not token or not token.isprintable() or not token.isascii():
             raise _MemberError(f"etcd {self.member}: gave no token for user {user}")
         self._token = token
@@ -293,7 +298,9 @@ class EtcdGateway:
             raise _MemberError(f"etcd {self.member}: {exc}") from None
 
     def _post(self, path: str, body: Mapping[str, object]) -> Request:
-        headers = {"Content-Type": "application/json"}
+        # Without `Accept`, etcd takes the common name in its gateway's own certificate for the user
+        # of a request without a token (`AuthInfoFromTLS` in etcd's server/auth/store.go).
+        headers = {"Content-Type": "application/json", "Accept": "application/json"}
         if self._token:
             headers["Authorization"] = self._token
         return Request("POST", path, headers, json.dumps(body).encode("ascii"))
@@ -303,13 +310,9 @@ class EtcdGateway:
         gone = isinstance(exc, ConnectionLostError)
         like_another_protocol = gone or isinstance(exc, NotHttpError)
         confirmed = self.member.address in self._confirmed
-        if like_another_protocol and not confirmed and not self._interrupter.interrupted:
-            if self._options.tls is None:
-                reason = (
-                    f"what answers there seems to be no etcd gateway ({reason}); {MAY_NEED_TLS}"
-                )
-            else:
-                reason = f"what answers there seems to be no etcd ({reason})"
+        may_be_tls = like_another_protocol and not confirmed and self._options.tls is None
+        if may_be_tls and not self._interrupter.interrupted:
+            reason = f"what answers there seems to be no etcd gateway ({reason}); {MAY_NEED_TLS}"
         return _MemberError(f"etcd {self.member}: {reason}", gone=gone)
 
     def _result_of(self, sent: HttpAnswer) -> Answer:
@@ -322,8 +325,13 @@ class EtcdGateway:
         status, data = sent.status, sent.body
         if status == 404 and not data.startswith(b"{"):
             raise ProtocolError(
-                "has no JSON gateway at /v3: etcd 3.4 or newer is needed, with"
-                " --enable-grpc-gateway and --enable-v2 as they are by default"
+                "has no JSON gateway at /v3; use etcd 3.4 or later, and turn the gateway on with"
+                " --enable-grpc-gateway, or with enable-grpc-gateway: true in a configuration file"
+            )
+        if status == 400 and data.startswith(b"CommonName"):  # etcd's server/embed/serve.go
+            raise ProtocolError(
+                "with authentication on, its JSON gateway refuses a client certificate that has a"
+                " common name; use a certificate without one, and name the user in auth_file"
             )
         if requires_tls(sent):
             raise ProtocolError(f"requires TLS; {ADD_TLS}")
@@ -334,27 +342,31 @@ class EtcdGateway:
             return result
         text = answer.error_text or f"status {status}"
         code = answer.error_code
-        if code in _ASK_ANOTHER or status >= 500:
-            raise ProtocolError(text)
-        if "user name is empty" in text:
+        if (code in _ASK_ANOTHER or status >= 500) and _AUTH_IS_OFF not in text:
+            is_cut_off = code == UNAVAILABLE and not text.startswith("etcdserver:")
+            raise ProtocolError(text + _GATEWAY_TLS * bool(is_cut_off and self._options.tls))
+        if _NO_USER in text:
             text += "; the target needs ?auth_file=/path, a file with user:password"
-        elif code == PERMISSION_DENIED and (tls := self._options.tls) and not self._token:
-            text += f"; the user is the common name in {tls.tls_cert_file}, unless auth_file is set"
         raise RefusedError(f"etcd {self.member} refuses: {text}", code)
 
     def _check_cluster(self, member: Endpoint, cluster: int) -> None:
-        """Check that all members belong to one cluster.
+        """Keep to the first cluster that answered, unless it has failed and another one answers.
+
+        So a stray member in the target does not mislead a session, but a restored cluster, which
+        gets a new id ("Disaster recovery" in etcd's manual), is followed.
 
         Raises:
-            ProtocolError: this member belongs to another one than the first that answered.
+            ProtocolError: this member belongs to another cluster.
+            SessionLost: that cluster replaces the known one, whose leases and revisions are void.
         """
         if not cluster:
             raise ProtocolError("answers without its cluster's id; is this etcd?")
         if self._cluster not in (0, cluster):
-            raise ProtocolError(
-                f"belongs to cluster {cluster:x}, others of this target to {self._cluster:x}"
-            )
-        self._cluster = cluster
+            text = f"belongs to cluster {cluster:x}, but this target led to {self._cluster:x}"
+            if monotonic_s() - self._failing_since_s >= OTHER_CLUSTER_AFTER_S:
+                raise SessionLost(f"etcd {member}: {text}")
+            raise ProtocolError(text)
+        self._cluster, self._failing_since_s = cluster, math.inf
         self._confirmed.add(member.address)
 
 
@@ -450,4 +462,4 @@ class EtcdStream:
     def _error(self, text: str, code: int = 0) -> RegistryError:
         """Return a RefusedError if the token is the reason, else an error of this member."""
         refused = RefusedError(f"etcd {self.member}: {text}", code)
-        return refused if refused.token_expired else _MemberError(str(refused))
+        return refused if refused.needs_token else _MemberError(str(refused))
