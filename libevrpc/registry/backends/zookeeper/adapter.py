@@ -310,7 +310,7 @@ class ZooKeeperAnnounceSession:
         self._shared = acquire_session(self._options, self._on_change)
         _connect(self._shared, self._retry_delay, lambda: self._woken)
         self._shared.sync("/")
-        self._started_at = self._shared.last_transaction
+        self._losses, self._started_at = self._shared.losses, self._shared.last_transaction
 
     def put(self, announcement: Announcement) -> None:
         """See `AnnounceSession.put`."""
@@ -328,8 +328,6 @@ class ZooKeeperAnnounceSession:
         if not session.connected:
             return  # a short interruption; all nodes are checked after it
         if self._all_changed or session.losses != self._losses:
-            if session.losses != self._losses:
-                log.info("the session of ZooKeeper was lost; announcing again")
             self._check_all()
         while self._changed:
             path, _ = self._changed.popitem()  # atomic: kazoo's threads add more meanwhile
@@ -401,7 +399,10 @@ class ZooKeeperAnnounceSession:
     def _check_all(self) -> None:
         """Create missing nodes, then check and watch all; unchanged ones cost two requests each."""
         session = self._session()
-        self._losses = session.losses
+        if session.losses != self._losses:
+            log.info("the session of ZooKeeper was lost; announcing again")
+            # After a loss of data, transactions start over, and every new node would seem old.
+            self._losses, self._started_at = session.losses, 0
         self._all_changed = False
         self._changed.clear()
         wanted = self._wanted

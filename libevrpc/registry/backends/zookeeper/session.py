@@ -337,8 +337,14 @@ class SharedSession:
         client = self._client
         if self._handler.ended:  # the server refused the session or sent garbage
             self.renew(client)
-        if not self._connected.wait(timeout_s):
-            raise self._no_connection()
+        if self._connected.wait(timeout_s):
+            return
+        if monotonic_s() - self._disconnected_s >= self.grace_s:
+            # A server closes the connection of a client that has seen a later transaction than it
+            # has (`ZooKeeperServer.processConnectRequest`), and after a loss of data all servers
+            # do. Without that number, the session continues or is reported as expired.
+            client.last_zxid = 0
+        raise self._no_connection()
 
     def _no_connection(self) -> RegistryError:
         hosts = self._options.hosts
