@@ -20,14 +20,14 @@ CONSUL = shutil.which(str(ROOT / ".services/consul/bin/consul"))
 class ConsulAgent(Process):
     """Runs an agent that keeps its data in memory and denies everything without a token.
 
-    With `tls`, its API requires HTTPS and a client certificate.
+    With `tls`, its API requires HTTPS and a client certificate. `more` adds to its configuration.
 
     Attributes:
         address: of its HTTP API.
         token: allows everything.
     """
 
-    def __init__(self, folder: Path, tls: ServerFiles | None = None) -> None:
+    def __init__(self, folder: Path, tls: ServerFiles | None = None, **more: object) -> None:
         api = "https" if tls else "http"
         ports = dict(zip((api, "server", "serf_lan"), free_ports(3, HOST), strict=True))
         self.address = f"{HOST}:{ports[api]}"
@@ -48,7 +48,7 @@ class ConsulAgent(Process):
             settings |= {"ca_file": str(tls.ca), "verify_incoming_https": True}
             settings |= {"cert_file": str(tls.cert), "key_file": str(tls.key)}
         path = folder / "consul.json"
-        path.write_text(json.dumps(settings))
+        path.write_text(json.dumps(settings | more))
         words = [str(CONSUL), "agent", "-dev", f"-config-file={path}"]
         super().__init__(words, folder / "consul.log", piped=False)
 

@@ -4,7 +4,9 @@ Quoted titles in comments are pages and sections of Consul's HTTP API documentat
 """
 
 import json
-from functools import partial
+import random
+import threading
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
@@ -20,7 +22,6 @@ from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.backends.http.adapter import (
     ASK_S,
     HEARTBEATS_PER_EXPIRY,
-    WAIT_MAX_S,
     WARNED_MAX,
     HttpLink,
 )
@@ -36,6 +37,7 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.tls import RegistryTls, tls_of
 from libevrpc.registry.watcher import SessionResolver
+from libevrpc.system import system
 
 if TYPE_CHECKING:
     from libevrpc.config.server_settings import ServerSettings
@@ -48,6 +50,18 @@ DEREGISTER_AFTER = "1m"
 """The minimum ("Register Check"). It is enough, since a server that still runs registers again."""
 WEIGHT_MAX = 65535
 """The agent refuses a larger weight, and one below 1."""
+POLL_S = (0.5, 1.5)
+"""The range of a client's pause between two checks, so that the clients of a host spread out."""
+POLLS_PER_S_MAX = 100
+"""A process with more watches than this makes their pauses longer."""
+REQUESTS_MAX = 4
+"""Most requests that the watches of a process have open at one agent. Hundreds of threads that
+wait for the GIL at once would also make the heartbeats of this process time out."""
+_WHY_CLOSED = (
+    "Consul does that if this host already has as many connections to the agent as its"
+    " limits.http_max_conns_per_client allows"
+)
+"""Later releases than 1.7 answer 429 instead, with a text that names the cause."""
 
 
 class ConsulAnnounceSession:
@@ -56,7 +70,7 @@ class ConsulAnnounceSession:
     def __init__(
         self, target: Target, token: Reloading[bytes], tls: RegistryTls | None = None
     ) -> None:
-        self._link = HttpLink(target.endpoints[0], "/v1/agent/", token, tls)
+        self._link = HttpLink(target.endpoints[0], "/v1/agent/", token, tls, _WHY_CLOSED)
         self._name = target.query.get("name")
         self._expiry_s = target.seconds("expiry", EXPIRY_S)
         self._wanted: dict[str, bytes] = {}
@@ -168,27 +182,54 @@ class ConsulAnnounceSession:
             raise EntryRefusedError(f"{exc} (service {service_id}){advice}") from None
 
 
-class ConsulWatchSession(ConnectionlessSession):
-    """Follows the healthy instances of one service by blocking queries. See `WatchSession`."""
+@cache
+def _watches_at(address: str) -> tuple[set[object], threading.Semaphore]:
+    """Return this process's watches at an agent, and the semaphore for their requests."""
+    return set(), threading.Semaphore(REQUESTS_MAX)
 
-    polled = False
+
+system.after_fork(_watches_at.cache_clear)
+
+
+class ConsulWatchSession(ConnectionlessSession):
+    """Follows the healthy instances of one service. See `WatchSession`.
+
+    It polls the agent's cache, and reads the instances after a change. A blocking query would hold
+    one of the 200 connections that the agent allows a host (`http_max_conns_per_client` in
+    agent/config/default.go), and enough clients would leave none for the heartbeats of servers.
+    """
+
+    polled = False  # `wait` finds changes by itself.
 
     def __init__(
         self, target: Target, service: str, token: Reloading[bytes], tls: RegistryTls | None = None
     ) -> None:
         super().__init__()
-        self._link = HttpLink(target.endpoints[0], "/v1/", token, tls)
+        self._link = HttpLink(target.endpoints[0], "/v1/", token, tls, _WHY_CLOSED)
         self._name = target.query.get("name", service)
         self._datacenter = {"dc": target.query["dc"]} if "dc" in target.query else {}
-        self._index = 0
-        self._awaited: list[Any] | None = None
-        """The entries that `wait` received, which save `fetch` its request."""
+        self._path = f"health/service/{quote(self._name, safe='')}"
+        self._cached_index = ""
         self._warned: set[str] = set()
+        self._watches, self._requests = _watches_at(self._link.address)
+
+    def open(self) -> None:
+        """See `WatchSession.open`."""
+        self._watches.add(self)
+
+    def close(self) -> None:
+        """See `WatchSession.close`."""
+        self._watches.discard(self)
 
     def fetch(self) -> tuple[Endpoint, ...]:
-        """See `WatchSession.fetch`."""
-        entries = self._instances(0, 0.0) if self._awaited is None else self._awaited
-        self._awaited = None
+        """See `WatchSession.fetch`. It avoids the cache, which can lag after an outage."""
+        entries, answer = self._get(self._path, {"passing": "true"}, list)
+        # "Results Filtered by ACLs": Consul sends this from 1.11 on, to a request with a token.
+        if not entries and answer.headers.get("x-consul-results-filtered-by-acls") == "true":
+            raise RegistryError(
+                f"{self._link.address}: ACLs hide the instances of {self._name}; the token in"
+                " auth_file needs service:read and node:read"
+            )
         return tuple(filter(None, map(self._endpoint, entries)))
 
     def others(self) -> set[str]:
@@ -198,46 +239,37 @@ class ConsulWatchSession(ConnectionlessSession):
 
     def wait(self, timeout_s: float) -> bool:
         """See `WatchSession.wait`."""
-        try:
-            self._awaited = self._instances(self._index, min(timeout_s, WAIT_MAX_S))
-        except RegistryError:
-            if not self.delay.wait(0.0):
-                raise
+        pause_s = random.uniform(*POLL_S) * max(1.0, len(self._watches) / POLLS_PER_S_MAX)
+        if self.delay.wait(min(timeout_s, pause_s)):
             self._link.clear_interrupt()
             return False
-        # Also without a change: "Blocking Queries" asks for a rate limit, and fetches have one.
-        return True
+        # "Agent Caching": the agent keeps this answer current, with one watch for all its clients.
+        # The filter empties the list but leaves its index (agent/consul/health_endpoint.go).
+        _, answer = self._get(self._path, {"cached": "", "filter": 'Service.ID == ""'}, list)
+        before, self._cached_index = self._cached_index, answer.headers["x-consul-index"]
+        return before != self._cached_index
 
     def wake(self) -> None:
-        """See `WatchSession.wake`. It also ends a fetch."""
+        """See `WatchSession.wake`. It also ends the present request."""
         super().wake()
         self._link.interrupt()
 
-    def _instances(self, index: int, wait_s: float) -> list[Any]:
-        """Return the instances whose checks all pass, after a change since `index`; 0: at once."""
-        # Never a wait of 0: without one the agent waits for five minutes ("Blocking Queries").
-        query = {"passing": "true", "index": str(index), "wait": f"{int(wait_s * 1000) + 1}ms"}
-        path = f"health/service/{quote(self._name, safe='')}"
-        entries, newest = self._get(path, query, list, wait_s)
-        # "Blocking Queries": start over if the index goes backwards, else use at least 1.
-        self._index = 0 if 0 < newest < index else max(1, newest)
-        return list(entries)
-
-    def _get(
-        self, path: str, query: dict[str, str], kind: type, wait_s: float = 0.0
-    ) -> tuple[Any, int]:
-        """Return the JSON value of an answer, which must be of `kind`, and its index."""
+    def _get(self, path: str, query: dict[str, str], kind: type) -> tuple[Any, HttpAnswer]:
+        """Return the JSON value of an answer, which must be of `kind`, and that answer."""
         link, below = self._link, f"{path}?{urlencode(query | self._datacenter)}"
-        timeout_s = wait_s + wait_s / 16 + ASK_S  # "Blocking Queries": the agent adds up to 1/16
-        answer = link.ask("GET", {}, below=below, timeout_s=timeout_s, interruptible=True)
-        link.require_success(answer)
+        if not self._requests.acquire(timeout=ASK_S):
+            raise RegistryError(f"{link.address}: earlier requests of this process are still open")
         try:
-            found, index = json.loads(answer.body), int(answer.headers["x-consul-index"])
-        except KeyError, ValueError, RecursionError:
-            found, index = None, 0
-        if not isinstance(found, kind):
+            answer = link.require_success(link.ask("GET", {}, below=below, interruptible=True))
+        finally:
+            self._requests.release()
+        try:
+            found = json.loads(answer.body)
+        except ValueError, RecursionError:
+            found = None
+        if not isinstance(found, kind) or not answer.headers.get("x-consul-index", "").isdigit():
             raise RegistryError(f"{link.address}: its answer to {path} is not one of Consul")
-        return found, index
+        return found, answer
 
     def _endpoint(self, entry: Any) -> Endpoint | None:
         """Return the server of an entry; None, with one warning, if it is unreadable."""

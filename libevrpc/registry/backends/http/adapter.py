@@ -91,8 +91,13 @@ class HttpLink:
         path: str,
         token: Reloading[bytes] | None = None,
         tls: RegistryTls | None = None,
+        why_closed: str = "",
     ) -> None:
-        """Ask for `path` at `endpoint`, with the token in every request."""
+        """Ask for `path` at `endpoint`, with the token in every request.
+
+        `why_closed` says when this registry closes a new connection without an answer.
+        """
+        self._why_closed = why_closed
         self._token = token
         self.address = endpoint.address
         self._path = path
@@ -132,9 +137,7 @@ class HttpLink:
         except HttpTimeoutError:
             raise self._error(f"no answer within {timeout_s:g} s") from None
         except HttpError as exc:
-            is_like_tls = isinstance(exc, ConnectionLostError | NotHttpError)
-            advises = self._may_need_tls and is_like_tls and not interrupter.interrupted
-            raise self._error(f"{exc}; {MAY_NEED_TLS}" if advises else str(exc)) from None
+            raise self._error(str(exc) if interrupter.interrupted else self._explain(exc)) from None
         finally:
             self._client.close()
         self._may_need_tls = False
@@ -160,6 +163,13 @@ class HttpLink:
     def interrupt(self) -> None:
         """End the present interruptible request, else the next one. Any thread."""
         self._interrupter.interrupt()
+
+    def _explain(self, exc: HttpError) -> str:
+        text = str(exc)
+        if self._why_closed and isinstance(exc, ConnectionLostError):
+            text = f"closes the connection without an answer; {self._why_closed}"
+        is_like_tls = isinstance(exc, ConnectionLostError | NotHttpError)
+        return f"{text}; {MAY_NEED_TLS}" if self._may_need_tls and is_like_tls else text
 
     def _error(self, text: str) -> RegistryError:
         return RegistryError(text if self.address in text else f"{self.address}: {text}")
