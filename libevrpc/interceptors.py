@@ -4,7 +4,6 @@ import logging
 import threading
 import weakref
 from collections.abc import Iterator
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.interception import Call
@@ -15,7 +14,7 @@ from libevrpc.net.addresses import UNIX_PREFIX
 from libevrpc.observe import exporters
 from libevrpc.observe.metrics import BUCKETS_S
 from libevrpc.observe.oneline import one_line
-from libevrpc.registry.targets import DIRECT, parse_target
+from libevrpc.registry.targets import DIRECT, Target
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
@@ -136,12 +135,9 @@ def _address_attributes(prefix: str, address: str) -> dict[str, str | int]:
     return {f"{prefix}.address": host.strip("[]"), f"{prefix}.port": int(port)}
 
 
-@lru_cache(maxsize=1024)
-def _target_attributes(text: str, service: str) -> dict[str, str | int]:
+def _target_attributes(target: Target, service: str) -> dict[str, str | int]:
     """Return the name of a client's group of servers: one host, or else the whole target."""
-    try:
-        target = parse_target(text)
-    except ConfigError:  # The client of a test may have no target.
+    if target.scheme == DIRECT and not target.endpoints:  # A test's client may have no target.
         return {}
     if target.scheme in (DIRECT, "dns"):
         return _address_attributes("server", target.endpoints[0].address)
@@ -191,8 +187,7 @@ class Tracing:
         names: dict[str, str | int] = {"rpc.system.name": "libevrpc", "rpc.method": method}
         names |= {"rpc.system": "libevrpc", "rpc.service": call.service}
         if not serves:  # Samplers see only the attributes that a span has at its start.
-            target = call._holder_.settings._resources._target  # noqa: SLF001 - nothing else has it
-            names |= _target_attributes(target, call.service)
+            names |= _target_attributes(call._holder_.settings.target, call.service)
         kind = trace.SpanKind.SERVER if serves else trace.SpanKind.CLIENT
         span = self._tracer.start_span(method, parent, kind, names)
         token = context.attach(trace.set_span_in_context(span, parent))

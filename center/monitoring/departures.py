@@ -42,8 +42,8 @@ class Departure(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Absence:
-    """A departure that has ended. A goodbye after `since_s` makes it a planned one."""
+class End:
+    """How a server has left. LEFT is settled later: STOPPED by a goodbye after `since_s`."""
 
     key: Key
     state: str
@@ -62,7 +62,8 @@ class Departures:
         self._goodbyes: Recent[str] = Recent()
         self._returns: Recent[str] = Recent()  # what a center knows from before is void
         self._latest_s = self._swept_s = -math.inf
-        self._absences: deque[_Absence] = deque(maxlen=DEPARTED_MAX)
+        self._absences: deque[End] = deque(maxlen=DEPARTED_MAX)  # of servers that have returned
+        self._ends: deque[End] = deque(maxlen=DEPARTED_MAX)  # which `note` has returned
         self._suspects: dict[Key, float] = {}
 
     def copy(self) -> dict[Key, Departed]:
@@ -89,8 +90,9 @@ class Departures:
         found = ((key, self._departed.get(key)) for key in paced(keys))
         return {key: each for key, each in found if each is not None and each.at_s > oldest_s}
 
-    def note(self, changes: Iterable[RowChange], now_s: float) -> None:
-        """Note the servers that have left a service, and forget those that have returned."""
+    def note(self, changes: Iterable[RowChange], now_s: float) -> dict[str, End]:
+        """Note who has left a service or has returned; return the ends of the removed servers."""
+        ends = {}
         for address, was, now in paced(changes):
             offered = set(services_of(now) if now else ())
             with self._lock:
@@ -99,14 +101,18 @@ class Departures:
                         self._suspects.pop((service, address), None)
                         self._put((service, address), Departed(STOPPED if now else LEFT, now_s))
                 since_s = self._returns.time_of(address)
+                if now is None:
+                    ends[address] = End(("", address), LEFT, now_s, since_s)
+                    self._ends.append(ends[address])
                 for key in [(service, address) for service in offered]:
                     if (departed := self._departed.pop(key, None)) and was is None:
-                        self._absences.append(_Absence(key, *departed, since_s))
+                        self._absences.append(End(key, *departed, since_s))
                         self._returns.note(address, now_s)
                     if now is not None and state_of(now) == SUSPECT:
                         self._suspects.setdefault(key, now_s)
                     elif key in self._suspects:
-                        self._absences.append(_Absence(key, LOST, self._suspects.pop(key), now_s))
+                        self._absences.append(End(key, LOST, self._suspects.pop(key), now_s))
+        return ends
 
     def add(self, service: str, address: str, departed: Departed) -> None:
         """Take a departure that another center has seen, unless this one knows better."""
@@ -130,12 +136,14 @@ class Departures:
             self._goodbyes.note(address, at_s)
         with self._lock:
             unexplained, self._unexplained = self._unexplained, set()
-            for absence in (each for each in self._absences if each.state == LEFT):
+            for absence in (each for each in (*self._absences, *self._ends) if each.state == LEFT):
                 since_s = max(absence.since_s, absence.at_s - RECENT_S)
                 if self._goodbyes.time_of(absence.key[1]) > since_s:
                     absence.state = STOPPED
                 elif absence.at_s <= asked_s:
                     absence.state = LOST
+            while self._ends and self._ends[0].state != LEFT:
+                self._ends.popleft()
             while self._absences and asked_s - self._absences[0].at_s >= DEPARTED_S:
                 self._absences.popleft()
         for key in paced(unexplained):

@@ -6,6 +6,7 @@ from typing import NamedTuple
 from libevrpc.cluster.findings import (
     ADDRESSES_MAX,
     LATE_KINDS,
+    QUIET_S,
     Kind,
     duration,
     first_few,
@@ -16,9 +17,8 @@ from libevrpc.observe.failure_counts import Cause
 
 SHORTLY_S = 120.0
 """A change is mentioned if it came at most this long before the first affected call."""
-_LATE_REPORT_S = 3.0
+LATE_REPORT_S = 3.0
 """A change can seem so much later than its first effect, since reports take time."""
-_QUIET_S = 15.0
 
 
 class Seen(NamedTuple):
@@ -72,7 +72,7 @@ def since_of(seen: Sequence[Seen]) -> float:
 
 def shortly_before(changes: Sequence[Change], since_s: float) -> list[Change]:
     """Return the changes that came shortly before a symptom began, the latest first."""
-    return sorted(e for e in changes if -_LATE_REPORT_S <= e.age_s - since_s <= SHORTLY_S)
+    return sorted(e for e in changes if -LATE_REPORT_S <= e.age_s - since_s <= SHORTLY_S)
 
 
 def list_changes(changes: Sequence[Change]) -> str:
@@ -97,8 +97,8 @@ def describe(
     servers: int,
     changes: Sequence[Change],
     reader: Collection[str],
-) -> str:
-    """Return the text of a row.
+) -> list[str]:
+    """Return the facts of a row.
 
     Args:
         own, callers: the findings of the called service's servers, and those of its callers.
@@ -109,16 +109,39 @@ def describe(
     seen = [*own, *callers]
     sentences = [
         *_own_view(own, servers),
-        *_wait(own, reader),
+        *_places(own, reader),
         *_callers_views(callers, names_servers=not own),
     ]
     if since_s := since_of(seen):
         quiet_s = min(each.finding.quiet_s for each in seen)
-        last = f", and was last seen {ago(quiet_s)}" * (quiet_s >= _QUIET_S)
+        last = f", and was last seen {ago(quiet_s)}" * (quiet_s >= QUIET_S)
         sentences.append(f"It began about {ago(since_s)}{last}.")
         if earlier := shortly_before(changes, since_s):
             sentences.append(f"Changes before: {list_changes(earlier)}.")
-    return " ".join(sentences)
+    return sentences
+
+
+def commonest(findings: Iterable[Finding]) -> list[list[Finding]]:
+    """Return findings by their causes, the commonest first. Slow calls come only without others."""
+    by_cause = grouped((each for each in findings if each.cause), lambda each: each.cause)
+    slow = by_cause.pop(Cause.SLOW, [])  # Failures say more, and the slow calls include them.
+    return sorted(by_cause.values(), key=_count, reverse=True) or [slow] * bool(slow)
+
+
+def placed(own: Sequence[Seen]) -> Seen | None:
+    """Return the finding that says best where the handlers fail or wait."""
+
+    def rank(seen: Seen) -> tuple[bool, bool, int]:
+        return seen.finding.kind == Kind.STUCK, bool(seen.finding.blocked_s), seen.finding.count
+
+    return max((e for e in own if e.finding.place or e.finding.deeper), key=rank, default=None)
+
+
+def place_for(seen: Seen | None, reader: Collection[str]) -> str:
+    """Return the place of a finding if its server would show this reader its stacks."""
+    if seen is None or (seen.digest.hides_stacks and {*reader}.isdisjoint(seen.digest.admins)):
+        return ""
+    return seen.finding.place
 
 
 def _own_view(own: Sequence[Seen], servers: int) -> Iterator[str]:
@@ -127,11 +150,9 @@ def _own_view(own: Sequence[Seen], servers: int) -> Iterator[str]:
     if servers > 1 and own:
         yield f"It affects {len(addresses)} of {servers} servers: {listed(addresses)}."
     # The findings of stuck handlers have only a text.
-    if told := next((each for each in own if not each.finding.cause), None):
+    if told := next((each for each in own if each.finding.text and not each.finding.cause), None):
         yield f"At {told.address}: " * (len(addresses) > 1) + told.finding.text
-    by_cause = grouped((e.finding for e in own if e.finding.cause), lambda each: each.cause)
-    slow = by_cause.pop(Cause.SLOW, [])  # Failures say more, and the slow calls include them.
-    shown = sorted(by_cause.values(), key=_count, reverse=True)[:2] or [slow] * bool(slow)
+    shown = commonest(each.finding for each in own)[:2]
     for findings in shown:
         queued = "In a queue or at a limit, " * (findings[0].cause == Cause.WAITING)
         yield f"{queued}{_summed(findings)}."
@@ -142,19 +163,22 @@ def _own_view(own: Sequence[Seen], servers: int) -> Iterator[str]:
         yield from _figures(max(shown, key=lambda each: max(e.since_s for e in each)))
 
 
-def _wait(own: Sequence[Seen], reader: Collection[str]) -> Iterator[str]:
-    """Yield where the handlers wait, if their server would show this reader its stacks."""
-    waits = [each for each in own if each.finding.place or each.finding.deeper]
-    if not waits:
+def _places(own: Sequence[Seen], reader: Collection[str]) -> Iterator[str]:
+    """Yield where the handlers fail or wait."""
+    if (seen := placed(own)) is None:
         return
-    *_, finding, digest = max(waits, key=lambda e: (e.finding.kind == Kind.STUCK, e.finding.count))
-    nested = f" for {finding.deeper}" * bool(finding.deeper)
+    finding = seen.finding
     if not finding.place:
         yield f"Origin: {finding.deeper}."
-    elif digest.hides_stacks and not set(reader).intersection(digest.admins):
-        yield "Only the server's admins see where its handlers wait."
-    else:
+    elif not place_for(seen, reader):
+        yield "Only the server's admins see its stacks."
+    elif finding.blocked_s:
+        yield f"The loop is blocked in {finding.place}."
+    elif finding.kind in LATE_KINDS:
+        nested = f" for {finding.deeper}" * bool(finding.deeper)
         yield f"The oldest handlers wait{nested} in {finding.place}."
+    else:
+        yield f"{finding.detail} is raised in {finding.place}."
 
 
 def _callers_views(callers: Sequence[Seen], names_servers: bool) -> Iterator[str]:
@@ -166,7 +190,7 @@ def _callers_views(callers: Sequence[Seen], names_servers: bool) -> Iterator[str
         usual = max(all_findings, key=lambda each: (each.cause != Cause.SLOW, each.count))
         findings = [each for each in all_findings if each.cause == usual.cause]
         age_s = min(each.digest.age_s for each in groups[name])
-        when = f" as of {ago(age_s)}" * (age_s >= _LATE_REPORT_S)
+        when = f" as of {ago(age_s)}" * (age_s >= LATE_REPORT_S)
         yield f"Seen by {name}{when}: {_summed(findings)}{_where(findings) * names_servers}."
         if names_servers or any(each.rate_has_risen for each in findings):
             yield from _figures(findings)
@@ -186,8 +210,13 @@ def _summed(findings: Sequence[Finding]) -> str:
     shown.over_s = min(each.over_s for each in findings)
     text = what_happened(shown, _count(findings), sum(each.calls for each in findings))
     text = text.replace(" of ", " or more of ", any(e.over_s > shown.over_s for e in findings))
-    methods = list(dict.fromkeys(name for each in (usual, *findings) for name in each.methods))
+    methods = list(dict.fromkeys(name for each in (usual, *findings) for name in _labels(each)))
     return f"{text}; affected methods: {listed(methods)}" if methods else text
+
+
+def _labels(finding: Finding) -> list[str]:
+    """Return the methods with their service, since a name such as `of` reads like a word."""
+    return [f"{finding.target or finding.service}.{each}" for each in finding.methods]
 
 
 def _where(findings: Sequence[Finding]) -> str:
@@ -212,7 +241,7 @@ def _figures(findings: Sequence[Finding]) -> Iterator[str]:
     # The mean lacks the calls that still run, and would contradict them if they are the slow ones.
     if parts and usual.methods and usual.mean_s > usual.over_s * usual.share:
         before = f" (before {duration(usual.mean_before_s)})" * bool(usual.mean_before_s)
-        parts.append(f"{usual.methods[0]} took {duration(usual.mean_s)} on average{before}")
+        parts.append(f"{_labels(usual)[0]} took {duration(usual.mean_s)} on average{before}")
     if parts:
         yield f"{'; '.join(parts)}."
 

@@ -32,6 +32,8 @@ RECENT_NUMBERS = len(RecentCalls._fields)
 """Of each service in a report's `recent_calls`."""
 SLOT_LOADS_BYTES_MAX = 32 * 1024
 """Longer `slot_loads` or `key_figures` are dropped. The largest valid loads need half of it."""
+SILENT_S, SILENT_SPANS = 5.0, 3.0
+"""Figures are no longer current after this time, if it is also so many of their own spans."""
 _NO_REPORT = -math.inf, b""
 _NO_FIGURES = "address", "services", "tags", "session", "cluster_id", "epoch", "version"
 
@@ -106,14 +108,14 @@ class Figures:
 
     def of(self, address: str) -> ReportRequest | None:
         """Return the figures of a server; None if they are too old, or have invalid numbers."""
-        if (found := self._newest(address)) is None:
+        if (found := self._current(address)) is None:
             return None
         numbers = found.load + found.cpu + found.qps + sum(found.service_rates)
         return found if math.isfinite(numbers) else None
 
     def usage_of(self, address: str) -> Usage | None:
         """Return the newest usage of a server; None if it is unknown, too old or invalid."""
-        if (found := self._newest(address)) is None or not 0.0 <= found.load < math.inf:
+        if (found := self._current(address)) is None or not 0.0 <= found.load < math.inf:
             return None
         span_s, errors, faults = found.span_s, found.errors, found.faults
         if not SPAN_MIN_S <= span_s <= SPAN_MAX_S or faults > errors:
@@ -122,18 +124,29 @@ class Figures:
 
     def slot_loads_of(self, service: str, address: str) -> SlotLoads | None:
         """Return the newest loads of a service's slots at a server; None like `usage_of`."""
-        found = self._newest(address)
+        found = self._current(address)
         return None if found is None else SlotLoads.decode(found.slot_loads.get(service, b""))
 
-    def _newest(self, address: str) -> ReportRequest | None:
+    def silence_s(self, address: str) -> float:
+        """Return for how long a server has not reported, if a long expiry keeps it; else 0."""
+        return self._newest(address)[1]
+
+    def _current(self, address: str) -> ReportRequest | None:
+        report, silence_s = self._newest(address)
+        return None if silence_s else report
+
+    def _newest(self, address: str) -> tuple[ReportRequest | None, float]:
         at_s, encoded = self._own.get(address, _NO_REPORT)
-        expiry_s = self._expiry_s
+        expiry_s, known_s = self._expiry_s, monotonic_s()
         for fetched in self._of_others.values():
             if aged := fetched.reports.get(address):
                 age_s, report = aged
                 if age_s >= 0.0 and fetched.at_s - age_s > at_s:
                     at_s, encoded, expiry_s = fetched.at_s - age_s, report, self._others_expiry_s
-        return _decoded(encoded) if monotonic_s() - at_s < expiry_s else None
+                    known_s = fetched.at_s  # Later reports may not have been fetched yet.
+        if monotonic_s() - at_s >= expiry_s or (found := _decoded(encoded)) is None:
+            return None, 0.0
+        return found, (known_s - at_s) * _is_silent(found, known_s - at_s)
 
     def claims(self) -> tuple[list[Claim], int]:
         """Return the valid digests of the clients of all centers, and how many had no room."""
@@ -203,8 +216,9 @@ class Figures:
 
     def sum_up(self, served: MapState) -> list[ServiceSums]:
         """Renew the sums that `own` returns, and return those of all centers. One thread."""
-        held, oldest_s = self._own.copy(), monotonic_s() - self._expiry_s
-        own = ((address, each[1]) for address, each in held.items() if each[0] > oldest_s)
+        now_s = monotonic_s()
+        aged = ((address, now_s - at_s, it) for address, (at_s, it) in self._own.copy().items())
+        own = (each for each in aged if each[1] < self._expiry_s)
         self._own_sums = _sums_of(own, served)
         return [self._own_sums, *(each.answer.sums for each in self._of_others.values())]
 
@@ -267,12 +281,18 @@ def _decoded(encoded: bytes) -> ReportRequest | None:
         return None
 
 
-def _sums_of(reports: Iterable[tuple[str, bytes]], served: MapState) -> ServiceSums:
-    """Sum the rates in encoded reports, whose services the map names."""
+def _is_silent(report: ReportRequest, age_s: float) -> bool:
+    return age_s >= max(SILENT_S, SILENT_SPANS * min(report.span_s, SPAN_MAX_S))
+
+
+def _sums_of(reports: Iterable[tuple[str, float, bytes]], served: MapState) -> ServiceSums:
+    """Sum the rates in encoded reports with their ages, whose services the map names."""
     by_service: defaultdict[str, list[float]] = defaultdict(list)  # calls and errors in turn
-    for address, encoded in paced(reports):
-        entry = served.rows.get(address)
-        if entry is not None and (rates := rates_in(_decoded(encoded), len(entry.services))):
+    for address, age_s, encoded in paced(reports):
+        entry, report = served.rows.get(address), _decoded(encoded)
+        if entry is None or report is None or _is_silent(report, age_s):
+            continue
+        if rates := rates_in(report, len(entry.services)):
             for at, service in enumerate(entry.services):
                 by_service[service] += rates[2 * at : 2 * at + 2]
     return ServiceSums(

@@ -2,19 +2,20 @@
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Any
 
 from center.core.events import RoleChanged
 from center.core.map_state import MapState
 from center.core.messages import State
+from center.monitoring.departures import End
 from center.monitoring.moves import moved_share
 from center.monitoring.pacing import paced
-from center.monitoring.rows import RowChange, changed_rows
-from libevrpc.balancing.tags import share_of, withheld_services, without_ownership
+from center.monitoring.rows import LEFT, LOST, STOPPED, RowChange, changed_rows
+from libevrpc.balancing.tags import NOT_READY, share_of, withheld_services, without_ownership
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.clustermap import ServerEntry, ServerState
+from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.net.serial_thread import SerialThread
 
 KEPT = 100
@@ -23,11 +24,7 @@ NAMED_MAX = 5
 SERVERS_AT_ONCE_MAX, DELAY_S = 500, 0.25
 """A larger map is compared this much later, so that its clients have it first."""
 _BALANCING = ("balancing: slow start, load or a new weight",)
-_LEFT = {
-    ServerState.UP: "left",
-    ServerState.DRAINING: "left after draining",
-    ServerState.SUSPECT: "left: it no longer reports",
-}
+_ENDS = {LEFT: "left", STOPPED: "stopped", LOST: "was lost"}
 
 
 class History:
@@ -35,14 +32,15 @@ class History:
 
     Args:
         on_servers_changed: called with the servers of which more than weights and loads differ.
+            It returns the ends of those that are gone.
 
     Attributes:
         elections: epoch, leader, own state.
-        maps: epoch, version, servers, what moved, why.
+        maps: epoch, version, servers, what moved, and why; see `worded`.
         messages: level and text of the node's log.
     """
 
-    def __init__(self, on_servers_changed: Callable[[list[RowChange]], object]) -> None:
+    def __init__(self, on_servers_changed: Callable[[list[RowChange]], Mapping[str, End]]) -> None:
         self._on_servers_changed = on_servers_changed
         self.elections: deque[tuple[Any, ...]] = deque(maxlen=KEPT)
         self.maps: deque[tuple[Any, ...]] = deque(maxlen=KEPT)
@@ -72,10 +70,11 @@ class History:
         old, new = self._compared, self._newest
         self._compared = new
         changes = changed_rows(old, new)
-        reasons = _reasons(changes, elected=old.epoch != new.epoch)
+        reasons = _reasons(
+            changes, self._on_servers_changed(changes), elected=old.epoch != new.epoch
+        )
         why = _first(reasons) if old.cluster_id else ("first map at this center",)
         head = monotonic_s(), *new.stamp, len(new.rows)
-        self._on_servers_changed(changes)
         if why:
             self._before_balancing = None
             self.maps.appendleft((*head, _first(_moves(old, new)), why))
@@ -88,11 +87,18 @@ class History:
             self.maps[0] = (*head, _first(_moves(self._before_balancing, new)), _BALANCING)
 
 
-def _first(texts: Iterator[str]) -> tuple[str, ...]:
+def worded(why: tuple[str | End, ...]) -> tuple[str, ...]:
+    """Return the reasons of an entry. Whether a server has stopped is known only after its map."""
+    return tuple(e if isinstance(e, str) else f"{e.key[1]} {_ENDS[e.state]}" for e in why)
+
+
+def _first[Text](texts: Iterator[Text]) -> tuple[Text | str, ...]:
     return (*islice(texts, NAMED_MAX), *("and more" for _ in islice(texts, 1)))
 
 
-def _reasons(changes: list[RowChange], elected: bool) -> Iterator[str]:
+def _reasons(
+    changes: list[RowChange], ends: Mapping[str, End], elected: bool
+) -> Iterator[str | End]:
     if elected:
         yield "election"
     for _, was, each in changes:
@@ -103,18 +109,18 @@ def _reasons(changes: list[RowChange], elected: bool) -> Iterator[str]:
         elif was.state is not each.state:
             yield f"{each.address} is {each.state.name.lower()}"
         elif bool(withheld_services(was.tags)) != bool(withheld_services(each.tags)):
-            yield f"{each.address} is {'ready' if each.services else 'not ready'}"
+            yield f"{each.address} is {'not ready' if withheld_services(each.tags) else 'ready'}"
         elif share_of(was.tags) != share_of(each.tags):
             yield f"{each.address} has a share of {share_of(each.tags) * 100:g}%"
         elif _announced(was) != _announced(each):  # else it only takes part in a hand-over
             yield f"{each.address} has other services or tags"
-    for address, was, each in changes:
-        if was is not None and each is None:
-            yield f"{address} {_LEFT[was.state]}"
+    yield from ends.values()
 
 
 def _announced(row: ServerEntry) -> object:
-    return row.services, without_ownership(row.tags)
+    """Return its services and tags. One that stops withholds its services one after another."""
+    tags = (each for each in without_ownership(row.tags) if not each.startswith(NOT_READY))
+    return {*row.services, *withheld_services(row.tags)}, tuple(tags)
 
 
 def _moves(old: MapState, new: MapState) -> Iterator[str]:

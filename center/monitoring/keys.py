@@ -8,8 +8,7 @@ from center.core.map_state import MapState
 from center.core.move_log import NAMED_MAX
 from center.monitoring.figures import Figures
 from center.monitoring.rows import RowChange
-from center.monitoring.service_map import service_url
-from center.monitoring.trouble import Trouble
+from center.monitoring.trouble import Fault
 from libevrpc.balancing.tags import has_ownership, refused_services
 from libevrpc.cluster.clustermap import ServerEntry, ServerState
 from libevrpc.cluster.findings import Kind
@@ -57,7 +56,7 @@ class Holds:
             if holds := [(service, each.held) for service, each in grants if each.held]:
                 self._since_s[address] = {each: earlier.get(each, now_s) for each in holds}
 
-    def trouble(self, served: MapState, figures: Figures, now_s: float) -> Iterator[Trouble]:
+    def trouble(self, served: MapState, figures: Figures, now_s: float) -> Iterator[Fault]:
         """Yield a row for each server that is refused, blocks slots, or fails saves or timers."""
         found = {
             (service, address): f"It has not handed over {counted(slots.bit_count(), 'slot')} for"
@@ -80,11 +79,11 @@ class Holds:
                     held = found.pop((service, row.address), "")  # A hand-over waits for saves.
                     kind = Kind.UNSERVED if held else Kind.TIMERS
                     kind = Kind.SAVES if its.save_trouble else kind
-                    text = " ".join(filter(None, (its.save_trouble, held, its.timer_trouble)))
-                    yield Trouble(service, row.address, kind, text, service_url(service))
+                    sentences = filter(None, (its.save_trouble, held, its.timer_trouble))
+                    yield Fault(service, row.address, kind, [*sentences])
             found |= {(service, row.address): why for service, why in _refusals(row).items()}
         for (service, address), text in found.items():
-            yield Trouble(service, address, Kind.UNSERVED, text, service_url(service))
+            yield Fault(service, address, Kind.UNSERVED, [text])
 
 
 def _key_figures(figures: Figures, service: str, address: str) -> KeyFigures | None:

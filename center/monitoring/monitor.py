@@ -1,8 +1,9 @@
 """What a center shows at /cluster, /service, /targets and /metrics."""
 
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl
 
@@ -11,19 +12,20 @@ from center.core.map_state import MapState
 from center.core.messages import State
 from center.monitoring.charts import POINTS
 from center.monitoring.figures import digest_in, recent_calls_in
-from center.monitoring.history import KEPT, History
+from center.monitoring.headline import row_html
+from center.monitoring.history import KEPT, History, worded
 from center.monitoring.keys import key_tables
 from center.monitoring.overview import Overview, Reasons, ServiceSummary
 from center.monitoring.rows import (
     DRAINING,
     LOST,
     NOT_READY,
+    SILENT,
     STATES,
     STOPPED,
     SUSPECT,
     UP,
     services_of,
-    state_of,
 )
 from center.monitoring.service_map import map_table, service_url
 from center.monitoring.trouble import Trouble
@@ -32,13 +34,13 @@ from center.serving.served_snapshot import ServedSnapshot
 from libevrpc.balancing.tags import FIXED_WEIGHT, own_tags, share_of
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ServerEntry, ServerState, tags_and_limit
-from libevrpc.cluster.ownership import owners_of
+from libevrpc.cluster.ownership import KeyOwner, owners_of
 from libevrpc.cluster.usage import RecentCalls
 from libevrpc.net.addresses import UNIX_PREFIX
 from libevrpc.observe.metrics import Metric, single
 from libevrpc.observe.oneline import counted
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
-from libevrpc.protocols.http.report import Bar, Chart, Link, Report, Table, filter_of, render
+from libevrpc.protocols.http.report import Bar, Chart, Lines, Link, Report, Table, filter_of, render
 
 _ESTIMATED = "Ages are upper bounds; the leader's page has the exact ones."
 _SERVICE_COLUMNS = (
@@ -50,6 +52,7 @@ _CHARTS = (
 )
 _CLIENTS_HERE = '"Clients here" counts those that watch this service through this center.'
 _DEPARTED = "STOPPED: it left on purpose. LOST: it crashed, or no longer reports."
+_DECLARED = "Which server owns this key, in the services that declare one?"
 _LATEST = f"The latest {KEPT} at most."
 _RECENT_COLUMNS = (
     "address calls errors_percent mean_ms p99_below_ms waiting in_flight canary tags faults_percent"
@@ -61,6 +64,7 @@ _RECENT = (
 _NO_CALLS = {
     DRAINING: "drained: gets no calls",
     NOT_READY: "not ready: gets no calls",
+    SILENT: "silent: its reports have stopped, and it still gets calls",
     SUSPECT: "suspect: its reports have stopped",
 }
 
@@ -100,7 +104,7 @@ class ClusterView:
             )
         if query.get("name") not in self._services:
             return HttpReply.text(404, "no such service; /cluster lists them: /service?name=NAME\n")
-        return render(request, self._service_report(query["name"]), menu)
+        return render(request, self._service_report(query["name"], query.get("key", "")), menu)
 
     # -- for Prometheus -------------------------------------------------------------------
 
@@ -182,24 +186,17 @@ class ClusterView:
             self._centers(),
             Table(
                 "servers",
-                "address state load weight limit report_age_s services tags share_percent",
+                "address state load weight limit report_age_s services tags share_percent docs",
                 list(map(self._server_row, status.servers)),
                 "" if status.state is State.LEADING else _ESTIMATED,
-                links,
+                links | {name: service_url(name) for name in self._services},
             ),
             self._departed(),
-            Table(
-                "key_owners",
-                "service slot owner state",
-                owners_of(self._map.whole(), key.encode()) if key and self._map else [],
-                "Which server owns this key?",
-                links,
-                "key",
-            ),
+            self._key_owners(key, _DECLARED, links),
             Table(
                 "map_history",
                 "age_s epoch version servers keys_moved why",
-                _aged(history.maps),
+                [(*each[:-1], worded(each[-1])) for each in _aged(history.maps)],
                 _LATEST,
             ),
             Table("elections", "age_s epoch leader this_center", _aged(history.elections), _LATEST),
@@ -210,9 +207,9 @@ class ClusterView:
 
     def _trouble_table(self, trouble: Sequence[Trouble]) -> Table:
         note = "The causes come first." if trouble else "None in the last minute."
-        if (silent := len(self._status.servers) - len(self._survey.digests)) > 0:
+        if count := self._survey.without_digest:
             note += (
-                f" Servers that send no findings, as those of `libevrpc register`: {silent}."
+                f" Servers that send no findings, as those of `libevrpc register`: {count}."
                 " Only their callers can name them."
             )
         if left_out := self._survey.witnesses.left_out():
@@ -220,13 +217,18 @@ class ClusterView:
         if dropped := self._survey.witnesses.dropped:
             note += f" Clients whose reports had no room at the centers: {dropped}."
         pages = [self._overview.link(each.page) for each in trouble]
-        rows = [(*e[:-1], page.removeprefix("//")) for e, page in zip(trouble, pages, strict=True)]
+        rows = [
+            (*each[:4], page.removeprefix("//"), Lines(each.facts))
+            for each, page in zip(trouble, pages, strict=True)
+        ]
         links = {page.removeprefix("//"): page for page in pages}
-        links |= {e.server: e.page for e in trouble if e.page.startswith(f"//{e.server}/")}
         links |= {e.service: service_url(e.service) for e in trouble if e.service in self._services}
-        links = {text: self._overview.link(url) for text, url in links.items()}
-        alarms = {each.service for each in trouble}
-        return Table("trouble", "service server kind text page", rows, note, links, alarms=alarms)
+        columns = "service server kind text page facts"
+        return Table("trouble", columns, rows, note, item=partial(row_html, links))
+
+    def _key_owners(self, key: str, note: str, links: Mapping[str, str], name: str = "") -> Table:
+        rows = owners_of(self._map.whole(), key, [name] * bool(name)) if key and self._map else []
+        return Table("key_owners", " ".join(KeyOwner._fields), rows, note, links, "key")
 
     def _service_table(
         self, title: str, names: Collection[str], troubled: Collection[str]
@@ -253,7 +255,7 @@ class ClusterView:
             Chart(servers[UP], up, POINTS),
             servers[DRAINING],
             servers[NOT_READY],
-            servers[LOST] + servers[SUSPECT],
+            servers[LOST] + servers[SUSPECT] + servers[SILENT],
             servers[STOPPED],
             Chart(round(summary.calls, 1), calls, POINTS),
             Chart(round(summary.errors, 1), errors, POINTS),
@@ -261,18 +263,27 @@ class ClusterView:
         )
 
     def _server_row(self, entry: ServerEntry) -> tuple[Any, ...]:
-        services, docs = tuple(services_of(entry)), self._overview.link(_page_of(entry, "docs"))
         return (
             entry.address,
-            state_of(entry),
+            self._survey.state_of(entry),
             self._load_and_weight(entry)[0],
             entry.weight,
             tags_and_limit(entry.tags)[1] or None,
             entry.age_s,
-            Link(services, docs) if docs else services,
+            tuple(services_of(entry)),
             own_tags(entry.tags),
             _share_percent(entry),
+            self._docs_of(entry),
         )
+
+    def _docs_of(self, entry: ServerEntry) -> Link | None:
+        url = self._page_of(entry, "docs")
+        return Link("docs", url) if url else None
+
+    def _page_of(self, entry: ServerEntry, name: str) -> str:
+        """Return the URL of a server's page; empty for a Unix socket, or if it would not answer."""
+        is_mute = "/" in entry.address or self._survey.state_of(entry) in (SILENT, SUSPECT)
+        return "" if is_mute else self._overview.link(f"//{entry.address}/{name}")
 
     def _load_and_weight(self, entry: ServerEntry) -> tuple[float, float | None]:
         """Return the newest load of a server, and the weight that it announces if that is known."""
@@ -290,8 +301,7 @@ class ClusterView:
         return Table("departed", "age_s address state service", rows, _DEPARTED)
 
     def _links(self, servers: Iterable[ServerEntry]) -> dict[str, str]:
-        link = self._overview.link
-        return {each.address: url for each in servers if (url := link(_page_of(each, "status")))}
+        return {each.address: url for each in servers if (url := self._page_of(each, "status"))}
 
     def _centers(self) -> Table:
         status, rows = self._status, []
@@ -308,7 +318,7 @@ class ClusterView:
 
     # -- the page of a service ------------------------------------------------------------
 
-    def _service_report(self, name: str) -> Report:
+    def _service_report(self, name: str, key: str) -> Report:
         servers = [e for e in (self._map.servers() if self._map else ()) if name in services_of(e)]
         slots = self._map.part(name).endpoints_of(name).slots if self._map else None
         owned = Counter(slots.owner(each).address for each in range(len(slots))) if slots else {}
@@ -323,7 +333,7 @@ class ClusterView:
             rows.append(
                 (
                     entry.address,
-                    state_of(entry),
+                    self._survey.state_of(entry),
                     None if share else announced,  # that of a canary only stands for its share
                     entry.weight,
                     "announcement" if FIXED_WEIGHT in entry.tags and not share else rule,
@@ -331,6 +341,7 @@ class ClusterView:
                     load,
                     *((round(each, 1) for each in rates) if rates else (None, None)),
                     own_tags(entry.tags),
+                    self._docs_of(entry),
                     self._explain_weight(entry, announced, reasons),
                 )
             )
@@ -347,7 +358,7 @@ class ClusterView:
             replace(summary, note=f"{_CLIENTS_HERE} {summary.note}"),
             Table(
                 "servers",
-                f"{columns} load calls_per_s errors_per_s tags weight_reason",
+                f"{columns} load calls_per_s errors_per_s tags docs weight_reason",
                 rows,
                 "A call with a key goes to the server that owns the key's virtual node.",
                 self._links(servers),
@@ -361,6 +372,7 @@ class ClusterView:
             ),
             self._departed(name),
             *self._key_tables(name, servers),
+            self._key_owners(key, "Which server owns this key?", self._links(servers), name),
         )
         return Report(f"Service {name}", facts, tables, ("name", name))
 
@@ -370,7 +382,8 @@ class ClusterView:
 
     def _explain_weight(self, entry: ServerEntry, announced: float | None, reasons: Reasons) -> str:
         """Return why a server has its weight."""
-        if text := _NO_CALLS.get(state_of(entry)) or reasons.by_address.get(entry.address):
+        state = self._survey.state_of(entry)
+        if text := _NO_CALLS.get(state) or reasons.by_address.get(entry.address):
             return text
         if share := _share_percent(entry):
             return f"set for {share:g} % of the calls"
@@ -407,11 +420,6 @@ class ClusterView:
             own_tags(entry.tags),
             round(100.0 * faults / calls, 2) if calls and faults is not None else None,
         )
-
-
-def _page_of(entry: ServerEntry, name: str) -> str:
-    """Return the URL of a server's page; empty for the path of a Unix socket."""
-    return "" if "/" in entry.address else f"//{entry.address}/{name}"
 
 
 def _share_percent(entry: ServerEntry) -> float | None:

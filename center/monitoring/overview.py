@@ -12,14 +12,14 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from itertools import cycle
+from itertools import chain, cycle
 from typing import Any, NamedTuple
 
 from center.core.map_state import MapState
 from center.core.messages import State
 from center.core.planning import SlotPlanner
 from center.monitoring.charts import Charts
-from center.monitoring.departures import Departed, Departures
+from center.monitoring.departures import Departed, Departures, End
 from center.monitoring.exchange import ASK_S, Exchange
 from center.monitoring.figures import (
     EXCHANGE_S,
@@ -35,6 +35,7 @@ from center.monitoring.pacing import paced
 from center.monitoring.rows import (
     LEFT,
     LOST,
+    SILENT,
     STATES,
     STOPPED,
     SUSPECT,
@@ -44,7 +45,7 @@ from center.monitoring.rows import (
     state_of,
 )
 from center.monitoring.service_map import Digested, Traffic
-from center.monitoring.trouble import Trouble, find_trouble
+from center.monitoring.trouble import Fault, Trouble, find_trouble
 from center.monitoring.weight_log import WeightLog
 from center.monitoring.witnesses import Witnesses
 from center.serving.served_snapshot import ServedSnapshot
@@ -110,12 +111,16 @@ class Survey:
 
     Attributes:
         collect: returns all that was reported, which only pages and the status need.
+        silent: the trouble of the SILENT servers, by their addresses.
+        without_digest: the number of servers that report, and send none.
     """
 
     collect: Callable[[Survey], Witnesses]
-    unserved: Callable[[], Iterable[Trouble]]
+    unserved: Callable[[], Iterable[Fault]]
     services: dict[str, ServiceSummary] = field(default_factory=dict)
     digests: list[Digested] = field(default_factory=list)
+    silent: dict[str, list[Fault]] = field(default_factory=dict)
+    without_digest: int = 0
 
     @cached_property
     def witnesses(self) -> Witnesses:
@@ -125,11 +130,21 @@ class Survey:
     def trouble(self, reader: Collection[str] = ()) -> list[Trouble]:
         """Return what is wrong, for a reader with these identities."""
         down = [name for name, each in self.services.items() if each.state in (SUSPECT, LOST)]
-        return find_trouble(self.witnesses, down, self.unserved(), reader)
+        return find_trouble(
+            self.witnesses, down, chain(*self.silent.values(), self.unserved()), reader
+        )
 
-    def add_server(self, entry: ServerEntry, report: center_pb2.ReportRequest | None) -> None:
+    def state_of(self, entry: ServerEntry) -> str:
+        """Return one of the STATES for a server of the map."""
+        return SILENT if entry.address in self.silent else state_of(entry)
+
+    def add_server(self, entry: ServerEntry, figures: Figures) -> None:
         """Add a server of the map, with its newest figures."""
-        state = state_of(entry)
+        address, report = entry.address, figures.of(entry.address)
+        if report is None and state_of(entry) == UP and (silence_s := figures.silence_s(address)):
+            text = [f"It has not reported for {silence_s:.0f} s."]
+            self.silent[address] = [Fault(e, address, Kind.SILENT, text) for e in entry.services]
+        state = self.state_of(entry)
         summaries = []
         for name in services_of(entry):
             summary = self.services.get(name) or self.services.setdefault(name, ServiceSummary())
@@ -141,6 +156,7 @@ class Survey:
             summary.calls += calls
             summary.errors += errors
         if digest is None:
+            self.without_digest += report is not None
             return
         self.digests.append(Digested(entry, digest))
         span_s, faults = digest.span_s, digest.faults
@@ -236,17 +252,17 @@ class Overview:
             for service, why, at_s, n, old, new in (() if planner is None else planner.moves)
         ]
 
-    def note_changes(self, changes: Sequence[RowChange]) -> None:
-        """Take the changes between two maps that have followed each other here."""
+    def note_changes(self, changes: Sequence[RowChange]) -> Mapping[str, End]:
+        """Take the changes between two maps that have followed each other; see `Departures`."""
         self._holds.note(changes, monotonic_s())
-        self.departures.note(changes, monotonic_s())
+        return self.departures.note(changes, monotonic_s())
 
     def survey(self, served: MapState | None) -> Survey:
         """Return the services of a map, and those that have lost their servers."""
         of_keys = partial(self._holds.trouble, served or MapState(), self.figures, monotonic_s())
         found = Survey(self._witness, of_keys)
         for entry in paced(served.rows.copy().values()) if served is not None else ():
-            found.add_server(entry, self.figures.of(entry.address))
+            found.add_server(entry, self.figures)
         for (service, _), departed in paced(self.departures.copy().items()):
             found.services.setdefault(service, ServiceSummary()).servers[departed.state] += 1
         return found

@@ -43,7 +43,8 @@ def relayed_link(link: str) -> str:
     if not link.startswith("//"):
         return link
     address, _, page = link[2:].partition("/")
-    return f"server?{urlencode({'address': address, 'page': page}, safe=':')}" * (page in _PAGES)
+    query = urlencode({"address": address, "page": page}, safe=":#")
+    return f"server?{query}" * (page.partition("#")[0] in _PAGES)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,9 @@ from libevrpc.cluster.clustermap import ServerEntry, ServerState
 UP, DRAINING, NOT_READY, SUSPECT = "UP", "DRAINING", "NOT_READY", "SUSPECT"
 LOST, LEFT, STOPPED = "LOST", "LEFT", "STOPPED"
 """A server that has LEFT is LOST unless the next exchange finds that it has deregistered."""
-STATES = UP, SUSPECT, LOST, NOT_READY, DRAINING, LEFT, STOPPED
+SILENT = "SILENT"
+"""A server is UP in the map, and its reports have stopped; see `Figures.silence_s`."""
+STATES = UP, SILENT, SUSPECT, LOST, NOT_READY, DRAINING, LEFT, STOPPED
 """Of a server in a service. The service has the first state that one of its servers has."""
 
 _NAMES = {each: each.name for each in ServerState}

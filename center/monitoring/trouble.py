@@ -1,7 +1,7 @@
 """What is wrong in the cluster: one row for each symptom, under the deepest service that has it.
 
 Servers and callers report findings; see libevrpc/registry/backends/center/symptoms.py. This module
-groups those that describe the same calls, and `facts` writes their text.
+groups those that describe the same calls, and `headline` and `facts` write their text.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -16,10 +16,13 @@ from center.monitoring.facts import (
     grouped,
     list_changes,
     listed,
+    place_for,
+    placed,
     rate,
     shortly_before,
     since_of,
 )
+from center.monitoring.headline import clause_of, gist_of, headline
 from center.monitoring.service_map import service_url
 from center.monitoring.timeouts import ShortTimeouts
 from center.monitoring.witnesses import Witnesses
@@ -47,7 +50,9 @@ class Trouble(NamedTuple):
     Attributes:
         service: the service or the client under which it is listed.
         server: its address, if exactly one server is affected.
+        text: one sentence.
         page: explains it; `//HOST:PORT/PATH` of a server, or a path of the center.
+        facts: further sentences.
     """
 
     service: str
@@ -55,6 +60,16 @@ class Trouble(NamedTuple):
     kind: str
     text: str
     page: str
+    facts: tuple[str, ...] = ()
+
+
+class Fault(NamedTuple):
+    """Trouble of a server that does not come from findings. The first sentence says most."""
+
+    service: str
+    server: str
+    kind: Kind
+    sentences: Sequence[str]
 
 
 @dataclass(slots=True)
@@ -63,7 +78,7 @@ class _Row:
 
     Attributes:
         caller: the row is listed under this caller, and not under the service.
-        text: of a row that does not come from findings, with its `addresses`.
+        sentences: of a row that does not come from findings, with its `addresses`.
     """
 
     service: str
@@ -71,12 +86,12 @@ class _Row:
     own: list[Seen] = field(default_factory=list)
     callers: list[Seen] = field(default_factory=list)
     caller: str = ""
-    text: str = ""
+    sentences: Sequence[str] = ()
     addresses: Sequence[str] = ()
 
 
 def find_trouble(
-    witnesses: Witnesses, down: Iterable[str], unserved: Iterable[Trouble], reader: Collection[str]
+    witnesses: Witnesses, down: Iterable[str], faults: Iterable[Fault], reader: Collection[str]
 ) -> list[Trouble]:
     """Return the trouble, the deepest first.
 
@@ -85,22 +100,23 @@ def find_trouble(
         reader: the identities for which it is written.
     """
     text = "Its servers have crashed or no longer report."
-    named = {each: _Row(each, Kind.DOWN, text=text) for each in down}
+    named = {each: _Row(each, Kind.DOWN, sentences=[text]) for each in down}
     rows = [*named.values()]
     rows += [
-        _Row(each.service, each.kind, text=each.text, addresses=[each.server])
-        for each in unserved
+        _Row(each.service, each.kind, sentences=each.sentences, addresses=[each.server])
+        for each in faults
         if each.service not in named
     ]
     for service, kind, losses in witnesses.losses():
         if service in named:
-            named[service].text += f" {list_changes(losses)}."
+            named[service].sentences = [text, f"{list_changes(losses)}."]
         else:
             up = counted(witnesses.services.get(service, 0), "server is", "servers are")
-            text = f"{list_changes(losses)}. {up} up."
-            if back := sorted({each.who for each in losses if witnesses.is_up(each.who)}):
-                text = f"{text[:-1]}, with {listed(back)} again."
-            rows.append(_Row(service, kind, text=text, addresses=[e.who for e in losses]))
+            back = sorted({each.who for each in losses if witnesses.is_up(each.who)})
+            latest, *earlier = losses
+            sentences = [f"{list_changes(e)}." for e in ([latest], earlier) if e]
+            sentences.append(f"{up} up, with {listed(back)} again." if back else f"{up} up.")
+            rows.append(_Row(service, kind, sentences=sentences, addresses=[e.who for e in losses]))
     return _Grouping(witnesses, rows, reader).trouble()
 
 
@@ -115,13 +131,14 @@ class _Grouping:
 
     def trouble(self) -> list[Trouble]:
         """Return the rows in their order. Once."""
+        self._group_blocked_callers()
         self._group_short_timeouts()
         self._group_refusals()
         nested = self._take(lambda each: each.finding.kind == Kind.NESTED)
         # Calls that fail can take long too, such as those that wait for a first server.
         own = (each for each in self._seen if not each.finding.deeper)
         late = {e.service for e in own if e.is_late or (e.caller and e.finding.mean_s > SLOW_S)}
-        late |= {row.service for row in self._rows if row.kind == Kind.DOWN}
+        late |= {row.service for row in self._rows if row.kind in (Kind.DOWN, Kind.SILENT)}
         of_callers = grouped(self._take(lambda each: bool(each.caller)), lambda each: each.origin)
         of_servers = grouped(self._seen, lambda each: each.service)
         minor = grouped((e for e in self._minor if not e.caller), lambda each: each.service)
@@ -137,6 +154,8 @@ class _Grouping:
 
         def rank(row: _Row) -> tuple[object, ...]:
             is_above = not row.caller and self._cluster.is_above(row.service, troubled)
+            # Another service blocks the loop that it shares with this one.
+            is_above |= any(each.finding.blocked_s and each.finding.deeper for each in row.own)
             # Anybody who reaches a port can fail a handshake, so such rows hide no other outage.
             is_anonymous = {each.finding.status for each in row.own + row.callers} == {TLS}
             return is_anonymous, is_above, _RANKS[Kind(row.kind)], row.caller or row.service
@@ -150,6 +169,15 @@ class _Grouping:
         return groups.get(True, [])
 
     # -- what is listed under a caller ----------------------------------------------------
+
+    def _group_blocked_callers(self) -> None:
+        """List calls that a caller's own loop has held up under it, unless it is listed anyway."""
+        late = {each.service for each in self._seen if each.is_late and not each.caller}
+        blocked = self._take(lambda each: bool(each.caller and each.finding.blocked_s))
+        for name, found in grouped(blocked, lambda each: each.caller).items():
+            if name not in late:
+                alike = [each for each in found if each.service == found[0].service]
+                self._rows.append(_Row(found[0].service, Kind.BLOCKED, [], alike, name))
 
     def _group_short_timeouts(self) -> None:
         timeouts = ShortTimeouts(self._cluster, self._seen, self._minor)
@@ -171,8 +199,7 @@ class _Grouping:
                 self._rows.append(_Row(service, _kind_of(alike, Kind.REFUSED), [], alike, name))
         at_centers = self._cluster.refused_by_centers()
         for host, own in grouped(at_centers, lambda each: each.finding.caller).items():
-            text = "Its requests to the centers fail."
-            self._rows.append(_Row("", Kind.REFUSED, own, [], client_name(host or "unknown"), text))
+            self._rows.append(_Row("", Kind.REFUSED, own, [], client_name(host or "unknown")))
 
     def _servers_stand_out(self, service: str, callers: Sequence[Seen]) -> bool:
         """Return True if only some servers refuse, only new ones do, or they refuse all callers."""
@@ -206,7 +233,8 @@ class _Grouping:
     ) -> None:
         """Make rows of a service's failures, its late calls, and what only its callers see."""
         failing, waiting = [e for e in own if not e.is_late], [e for e in own if e.is_late]
-        rows = [_Row(service, Kind.FAILING, failing)] if failing else []
+        kind = Kind.DOWN if any(e.finding.kind == Kind.DOWN for e in failing) else Kind.FAILING
+        rows = [_Row(service, kind, failing)] if failing else []
         is_above_late = self._cluster.is_above(service, late)
         fails_slowly = any(each.finding.mean_s > SLOW_S for each in failing)
         if fails_slowly and all(each.finding.cause == Cause.SLOW for each in waiting):
@@ -223,6 +251,7 @@ class _Grouping:
             found = next((row for row in rows + earlier if _explains(row, each)), None)
             # Its origin is only the last call of a handler, which may have lost its time earlier.
             is_victim = is_above_late or self._cluster.is_above(each.service, late - {service})
+            is_victim |= each.service in late - {service}
             if found is None and not (each.is_late and is_victim):
                 unexplained.append(each)
             elif found is not None and each.service == service and not found.caller:
@@ -243,20 +272,7 @@ class _Grouping:
     # -- the text -------------------------------------------------------------------------
 
     def _written(self, row: _Row) -> Trouble:
-        cluster, seen = self._cluster, row.own + row.callers
-        servers = cluster.servers.get(row.service, ())
-        changes = [*cluster.changes_of(row.service), *cluster.starts_of(row.callers)]
-        changes = [e for e in changes if f"{e.who} {e.what}" not in row.text]
-        sentences = [row.text, describe(row.own, row.callers, len(servers), changes, self._reader)]
-        if row.kind in LATE_KINDS and any(each.finding.rate_has_risen for each in row.own):
-            per_s, name = cluster.busiest_caller(row.service)
-            sentences.append(
-                f"The busiest caller that reports is {name}, at {rate(per_s)}." * bool(name)
-            )
-        if row.caller and row.service:
-            sentences.insert(0, f"It calls {row.service}.")
-        elif row.kind == Kind.DEPENDENCY and row.service not in cluster.services:
-            sentences.insert(0, "No server of this cluster offers it.")
+        cluster, where = self._cluster, placed(row.own)
         called = {*row.addresses} or {each.address for each in row.own}
         called = called or {
             a for e in row.callers if not e.finding.deeper for a in e.finding.addresses
@@ -264,19 +280,39 @@ class _Grouping:
         called = set() if row.kind == Kind.DOWN else called
         addresses = {each.address for each in row.callers} if row.caller else called
         known = [cluster.by_address[each] for each in addresses if each in cluster.by_address]
-        is_canary = known and all(share_of(each.entry.tags) for each in known)
-        pages = [*sorted(addresses), *sorted(called), *(each.address for each in seen)]
-        return Trouble(
-            row.caller or row.service,
-            addresses.pop() if len(addresses) == 1 else "",
-            f"{row.kind} (canary)" if is_canary else row.kind,
-            " ".join(filter(None, sentences)),
-            self._page(row, pages),
-        )
+        canary = " (canary)" * bool(known and all(share_of(each.entry.tags) for each in known))
+        name, server = row.caller or row.service, min(addresses) if len(addresses) == 1 else ""
+        place = place_for(where, self._reader) * (not row.caller)
+        gist = row.sentences[0] if row.sentences else ""
+        gist = clause_of(gist) or gist_of(row.own, row.callers, bool(row.caller), place)
+        text, has_gist = headline(name + canary, server, row.kind, gist)
+        facts = [f"{gist[:1].upper()}{gist[1:]}."] * bool(gist and not has_gist) + self._facts(row)
+        pages = [where.address] if where and not row.caller else sorted(addresses)
+        pages += [*sorted(called), *(each.address for each in row.own + row.callers)]
+        page = self._page(row, pages)
+        if where and place and page.startswith(f"//{where.address}/"):
+            page += "#running_calls" if where.is_late else "#exceptions"
+        return Trouble(name, server, row.kind + canary, text, page, tuple(dict.fromkeys(facts)))
+
+    def _facts(self, row: _Row) -> list[str]:
+        cluster = self._cluster
+        servers, said = cluster.servers.get(row.service, ()), " ".join(row.sentences)
+        changes = [*cluster.changes_of(row.service), *cluster.starts_of(row.callers)]
+        changes = [e for e in changes if f"{e.who} {e.what}" not in said]
+        facts = [*row.sentences[1:]]
+        if row.caller:
+            facts.append(f"It calls {row.service or 'the centers'}.")
+        elif row.kind == Kind.DEPENDENCY and row.service not in cluster.services:
+            facts.append("No server of this cluster offers it.")
+        facts += describe(row.own, row.callers, len(servers), changes, self._reader)
+        if row.kind in LATE_KINDS and any(each.finding.rate_has_risen for each in row.own):
+            per_s, name = cluster.busiest_caller(row.service)
+            facts += [f"The busiest caller that reports is {name}, at {rate(per_s)}."] * bool(name)
+        return facts
 
     def _page(self, row: _Row, addresses: Sequence[str]) -> str:
         """Return the /rpcz of the first server that a browser can reach, or the service's page."""
-        for address in () if row.text else addresses:
+        for address in () if row.sentences or row.kind == Kind.DOWN else addresses:
             if address in self._cluster.by_address and not address.startswith(UNIX_PREFIX):
                 return f"//{address}/rpcz"
         return service_url(row.service) if row.service in self._cluster.services else "cluster"
@@ -308,6 +344,8 @@ def _explains(row: _Row, seen: Seen) -> bool:
     """Return True if a row describes the calls of a caller's finding about its service."""
     if row.kind in _LOSSES:
         return bool(seen.finding.deeper) or {*row.addresses} >= {*seen.finding.addresses}
+    if row.kind == Kind.BLOCKED:
+        return seen.caller == row.caller and seen.is_late
     if row.caller:  # Its handlers pass the errors on.
         return bool(seen.finding.deeper) or seen.caller == row.caller
     if row.kind == Kind.FAILING:

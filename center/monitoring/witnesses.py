@@ -13,7 +13,7 @@ from statistics import median
 
 from center.monitoring.client_digests import Claim
 from center.monitoring.departures import DEPARTED_S, Departure
-from center.monitoring.facts import Change, Seen
+from center.monitoring.facts import LATE_REPORT_S, Change, Seen
 from center.monitoring.pacing import paced
 from center.monitoring.rows import LOST, STOPPED, SUSPECT, services_of, state_of
 from center.monitoring.service_map import Digested, Traffic, arrows_of
@@ -22,6 +22,8 @@ from libevrpc.cluster.usage import RECENT_S
 from libevrpc.gen.center_pb2 import Digest, Finding
 
 _STARTED, _LOST, _STOPPED = "started", "was lost", "stopped"
+_PAUSE_MAX_S = 15.0
+"""Between the loss of a server that has restarted twice, and its next start."""
 _EFFECTS = {_STARTED: 1, _LOST: -1, _STOPPED: -1, "was drained": -1, "became not ready": -1}
 
 
@@ -116,18 +118,28 @@ class Witnesses:
                 seen += _views_in(server, finding)
             for finding in server.digest.minor[:]:
                 minor += _views_in(server, finding)
-        # A client speaks only of its own calls, and only in numbers and names. Its last report
-        # must not outlast the servers' findings that explain it.
+        # A client speaks only of its own calls, and only in numbers and names.
         seen += [
             Seen(name, finding.target, "", finding, digest)
             for name, digest in paced(self.claims)
             for finding in digest.findings[:]
-            if finding.target and finding.cause and finding.quiet_s < RECENT_S
+            if finding.target and finding.cause
             if finding.kind in (Kind.DEPENDENCY, Kind.REFUSED, Kind.SLOW)
         ]
-        seen = _traced(seen, minor)
+        seen = [each for each in _traced(seen, minor) if not self._is_over(each)]
         late = {(each.service, each.address) for each in seen if each.is_late and not each.caller}
         return seen + [e for e in self._slower() if (e.service, e.address) not in late], minor
+
+    def _is_over(self, seen: Seen) -> bool:
+        """Return True if a caller's finding has outlasted the servers' findings that explain it.
+
+        Those end after a minute, or with their processes, as when a repaired service restarts.
+        """
+        if not seen.caller and seen.finding.kind != Kind.NESTED:
+            return False
+        quiet_s, servers = seen.finding.quiet_s, self.servers.get(seen.origin, ())
+        new = [each for each in servers if 0.0 < each.digest.uptime_s < quiet_s + LATE_REPORT_S]
+        return quiet_s >= RECENT_S or 0 < len(new) == self.services.get(seen.origin)
 
     def refused_by_centers(self) -> list[Seen]:
         """Return the findings of the centers about their own callers."""
@@ -211,7 +223,10 @@ class Witnesses:
             again = [
                 e for e in lost if counts[e.who] > 1 and began_s.get(e.who, 0.0) < lost[-1].age_s
             ]
-            if {each.who for each in again} & {each.who for each in shown}:
+            # One that stays away is no longer restarting.
+            looping = {e.who for e in again if e.age_s < _PAUSE_MAX_S and counts[e.who] > 2}
+            looping |= {each.who for each in again if self.is_up(each.who)}
+            if looping & {each.who for each in shown}:
                 yield service, Kind.RESTARTING, sorted({*again, *shown})
             elif shown:
                 yield service, Kind.LOST, shown

@@ -4,7 +4,7 @@ Clients refuse a map with another column, but ignore a tag that they do not know
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from libevrpc.net.addresses import IDENTITY
 
@@ -29,10 +29,13 @@ OWN_STATE = "own"
 """In place of the id of a database: the program itself loads and saves the values."""
 REFUSED = "evrpc-refused="
 """Precedes each service that the leader does not let the server serve."""
+KEY = "evrpc-key="
+"""Precedes the types of a service's declared key, a colon, and the service. A service that has a
+grant and a key of type str needs none."""
 WOKE = "evrpc-woke="
 """Precedes the time of the server's last long pause; see `libevrpc/cluster/pauses.py`."""
 
-_RESERVED = (LIMIT, SHARE, FIXED_WEIGHT, NOT_READY, IDENTITY, CLAIM, GRANT, STATE, REFUSED, WOKE)
+_RESERVED = LIMIT, SHARE, FIXED_WEIGHT, NOT_READY, IDENTITY, CLAIM, GRANT, STATE, REFUSED, KEY, WOKE
 _PERCENT = re.compile(r"[0-9]{1,3}(\.[0-9]{1,9})?")
 
 
@@ -69,6 +72,18 @@ def states_in(tags: Iterable[str]) -> dict[str, str]:
     """Return where a server keeps its values, by service."""
     found = (tag.removeprefix(STATE).partition(":") for tag in tags if tag.startswith(STATE))
     return {service: state_id for state_id, _, service in found}
+
+
+def key_tag(service: str, types: Iterable[type]) -> str:
+    """Return the tag that lets operators' tools read a service's keys."""
+    return f"{KEY}{'|'.join(sorted(each.__name__ for each in types))}:{service}"
+
+
+def key_types_in(tags: Sequence[str], service: str) -> list[str]:
+    """Return the names of the types of a service's key; none if it declares no key."""
+    found = (tag.removeprefix(KEY).partition(":") for tag in tags if tag.startswith(KEY))
+    types = [each for names, _, its in found if its == service for each in names.split("|")]
+    return types or ["str"] * owns_keys(tags, service)
 
 
 def own_tags(tags: Iterable[str]) -> tuple[str, ...]:

@@ -30,6 +30,7 @@ from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 
 if TYPE_CHECKING:
     from libevrpc.client.connectivity import Connectivity
+    from libevrpc.registry.targets import Target
 
 CallEnd = tuple[Reply | RpcError, Endpoint | None, int, float]
 """The arguments of `ClientController._note_end_`."""
@@ -43,6 +44,7 @@ class CallSettings:
         resources: connections and threads of the client. Every call refers to them, so that they
             stay until the last call is done.
         chain: its interceptors.
+        target: its target, for `Tracing`.
 
     Attributes:
         compress_type, checksum: how requests are sent unless a controller sets something else.
@@ -61,11 +63,17 @@ class CallSettings:
     __slots__ = ("__dict__", "frame_bytes_max", "intercepted", "request_bytes_max")
 
     def __init__(
-        self, settings: ClientSettings, loop: EventLoop, resources: object, chain: Chain
+        self,
+        settings: ClientSettings,
+        loop: EventLoop,
+        resources: object,
+        chain: Chain,
+        target: Target | None = None,
     ) -> None:
         self.loop = loop
         self.chain = chain
         self._resources = resources
+        self.target = target
         self.intercepted = bool(chain.interceptors)
         self.hedge_after_s = settings.hedge_after_s
         self.pass_metadata = settings.pass_metadata

@@ -18,6 +18,8 @@ FAILURES_MIN = 3
 FAILING_SHARE = 0.05
 SLOWER_FACTOR, SLOW_S = 4.0, 0.1
 """A call is slow if it takes so many times the usual time, and at least this long."""
+QUIET_S = 15.0
+"""A row says when its last affected call was, if that is so long ago."""
 TLS = "TLS"
 """Stands for the status of a failed handshake."""
 
@@ -27,6 +29,8 @@ class Kind(StrEnum):
 
     STUCK = "stuck"
     DOWN = "down"
+    SILENT = "silent"
+    """A server no longer reports, and a long `expiry_s` keeps it in the map."""
     SAVES = "failing saves"
     UNSERVED = "unserved keys"
     """A server has slots of a declared key that it neither serves nor hands over, or is refused."""
@@ -41,6 +45,8 @@ class Kind(StrEnum):
     """Most calls suddenly end with an error that is otherwise normal, such as NOT_FOUND."""
     OVERLOADED = "overloaded"
     SLOW = "slow"
+    BLOCKED = "blocked"
+    """This caller's calls are late because its own asyncio loop is blocked."""
     RESTARTING = "restarting"
     LOST = "lost"
     DEPENDENCY = "failing dependency"
@@ -69,13 +75,19 @@ def duration(seconds: float) -> str:
     return f"{float(f'{number:.2g}'):g} {unit}"
 
 
-def what_happened(finding: Finding, count: int, calls: int) -> str:
-    """Return a sentence, without its full stop, about calls that are like those of a finding."""
+def what_happened(
+    finding: Finding, count: int, calls: int, target: str = "", is_short: bool = False
+) -> str:
+    """Return a clause about calls that are like those of a finding; `target` follows "calls"."""
     detail = f" ({finding.detail})" * bool(finding.detail)
     if finding.status == TLS:
-        return f"{counted(count, 'TLS handshake')} failed{detail}"
-    some = f"{count} of {counted(calls, 'call')}"
+        return f"{counted(count, 'TLS handshake')} failed{detail * (not is_short)}"
+    some = f"{count} of {counted(calls, 'call')}{target}"
     if finding.over_s:
         return f"{some} took over {duration(finding.over_s)}"
+    if is_short and finding.timeout_s:
+        return f"{some} ran out of time"
+    if is_short:
+        return f"{some} failed, mostly with {finding.detail or finding.status}"
     timeout = f" at a timeout of {duration(finding.timeout_s)}" * bool(finding.timeout_s)
     return f"{some} failed, most often with {finding.status}{detail}{timeout}"

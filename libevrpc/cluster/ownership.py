@@ -21,12 +21,14 @@ answered, so a server may skip any map.
 
 import binascii
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple
+from uuid import UUID
 
 from libevrpc.balancing.slots import KEY_SLOTS, SlotTable
-from libevrpc.balancing.tags import CLAIM, GRANT, refused_services
+from libevrpc.balancing.tags import CLAIM, GRANT, key_types_in, refused_services
 from libevrpc.cluster.clustermap import ClusterMap
 
 _NUMBER, _SLOTS = "([0-9]{1,18})", "([A-Za-z0-9+/]{0,684}={0,2})"
@@ -132,23 +134,55 @@ def slots_in(slots: int) -> Iterator[int]:
 
 
 class KeyOwner(NamedTuple):
-    """The server that a map names for a key, and its state. For operators."""
+    """The server that a map names for a key, and its state. For operators.
+
+    Attributes:
+        key: as the service reads it. A str is in quotes, which show its blanks.
+    """
 
     service: str
-    slot: int
+    key: str
+    slot: int | None
     owner: str
     state: str
 
 
-def owners_of(cluster: ClusterMap, key: bytes) -> list[KeyOwner]:
-    """Return the owner of a key in each service of a map, with or without a declared key."""
+def owners_of(cluster: ClusterMap, typed: str, services: Collection[str] = ()) -> list[KeyOwner]:
+    """Return the owners of a typed key in these services, or else in all that declare a key.
+
+    A service whose key has several types gets a row for each way to read it.
+    """
     owners = []
     for table in cluster.tables:
-        if rows := [cluster.servers[each] for each in table.members]:
-            slots = SlotTable(rows, table.owners)
-            slot, row = slots.slot_of(key), slots.owner_of(key)
-            owners += [KeyOwner(each, slot, row.address, row.state.name) for each in table.services]
-    return sorted(owners)
+        rows = [cluster.servers[each] for each in table.members]
+        for service in table.services if rows else ():
+            types = {each for row in rows for each in key_types_in(row.tags, service)}
+            if service not in services if services else not types:
+                continue
+            slots, keys = SlotTable(rows, table.owners), _read_key(typed, types or {"str"})
+            for shown, key in keys.items():
+                row = slots.owner_of(key)
+                owners.append(
+                    KeyOwner(service, shown, slots.slot_of(key), row.address, row.state.name)
+                )
+            if not keys:
+                why = f"its key is of type {' or '.join(sorted(types))}"
+                owners.append(KeyOwner(service, repr(typed), None, "", why))
+    return sorted(owners, key=lambda each: each[:2])
+
+
+def _read_key(typed: str, types: Collection[str]) -> dict[str, bytes]:
+    """Return each key that a text can stand for, with its bytes; see `call.keys.bytes_of`."""
+    keys = {}
+    for kind, read in (("int", int), ("UUID", UUID)):
+        with suppress(ValueError):
+            if kind in types:
+                text = str(read(typed.strip()))
+                keys[text] = text.encode()
+    as_typed = typed.encode(errors="surrogateescape")  # A command's argument need not be text.
+    if ("str" in types or "bytes" in types) and as_typed not in keys.values():
+        keys[repr(typed)] = as_typed
+    return keys
 
 
 # -- the leader ---------------------------------------------------------------------------------

@@ -184,7 +184,7 @@ class DependencyFigures(_message.Message):
     def __init__(self, service: _Optional[str] = ..., target: _Optional[str] = ..., calls: _Optional[int] = ..., errors: _Optional[int] = ..., timed: _Optional[int] = ..., sum_s: _Optional[float] = ...) -> None: ...
 
 class Finding(_message.Message):
-    __slots__ = ("kind", "service", "text", "share", "target", "addresses", "deeper", "cause", "count", "calls", "since_s", "quiet_s", "methods", "status", "detail", "caller", "timeout_s", "over_s", "place", "rate", "rate_before", "mean_s", "mean_before_s", "rate_has_risen", "usual_s")
+    __slots__ = ("kind", "service", "text", "share", "target", "addresses", "deeper", "cause", "count", "calls", "since_s", "quiet_s", "methods", "status", "detail", "caller", "timeout_s", "over_s", "place", "rate", "rate_before", "mean_s", "mean_before_s", "rate_has_risen", "usual_s", "blocked_s")
     KIND_FIELD_NUMBER: _ClassVar[int]
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
@@ -210,6 +210,7 @@ class Finding(_message.Message):
     MEAN_BEFORE_S_FIELD_NUMBER: _ClassVar[int]
     RATE_HAS_RISEN_FIELD_NUMBER: _ClassVar[int]
     USUAL_S_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_S_FIELD_NUMBER: _ClassVar[int]
     kind: str
     service: str
     text: str
@@ -235,7 +236,8 @@ class Finding(_message.Message):
     mean_before_s: float
     rate_has_risen: bool
     usual_s: float
-    def __init__(self, kind: _Optional[str] = ..., service: _Optional[str] = ..., text: _Optional[str] = ..., share: _Optional[float] = ..., target: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., deeper: _Optional[str] = ..., cause: _Optional[str] = ..., count: _Optional[int] = ..., calls: _Optional[int] = ..., since_s: _Optional[float] = ..., quiet_s: _Optional[float] = ..., methods: _Optional[_Iterable[str]] = ..., status: _Optional[str] = ..., detail: _Optional[str] = ..., caller: _Optional[str] = ..., timeout_s: _Optional[float] = ..., over_s: _Optional[float] = ..., place: _Optional[str] = ..., rate: _Optional[float] = ..., rate_before: _Optional[float] = ..., mean_s: _Optional[float] = ..., mean_before_s: _Optional[float] = ..., rate_has_risen: _Optional[bool] = ..., usual_s: _Optional[float] = ...) -> None: ...
+    blocked_s: float
+    def __init__(self, kind: _Optional[str] = ..., service: _Optional[str] = ..., text: _Optional[str] = ..., share: _Optional[float] = ..., target: _Optional[str] = ..., addresses: _Optional[_Iterable[str]] = ..., deeper: _Optional[str] = ..., cause: _Optional[str] = ..., count: _Optional[int] = ..., calls: _Optional[int] = ..., since_s: _Optional[float] = ..., quiet_s: _Optional[float] = ..., methods: _Optional[_Iterable[str]] = ..., status: _Optional[str] = ..., detail: _Optional[str] = ..., caller: _Optional[str] = ..., timeout_s: _Optional[float] = ..., over_s: _Optional[float] = ..., place: _Optional[str] = ..., rate: _Optional[float] = ..., rate_before: _Optional[float] = ..., mean_s: _Optional[float] = ..., mean_before_s: _Optional[float] = ..., rate_has_risen: _Optional[bool] = ..., usual_s: _Optional[float] = ..., blocked_s: _Optional[float] = ...) -> None: ...
 
 class MethodSpeed(_message.Message):
     __slots__ = ("service", "method", "calls", "most_above_s", "most_below_s", "earlier_below_s")
@@ -386,18 +388,20 @@ class TroubleResponse(_message.Message):
     def __init__(self, rows: _Optional[_Iterable[_Union[TroubleView, _Mapping]]] = ..., stuck: _Optional[_Iterable[str]] = ..., lost: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ..., count: _Optional[int] = ...) -> None: ...
 
 class TroubleView(_message.Message):
-    __slots__ = ("service", "server", "kind", "text", "page")
+    __slots__ = ("service", "server", "kind", "text", "page", "facts")
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     SERVER_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     PAGE_FIELD_NUMBER: _ClassVar[int]
+    FACTS_FIELD_NUMBER: _ClassVar[int]
     service: str
     server: str
     kind: str
     text: str
     page: str
-    def __init__(self, service: _Optional[str] = ..., server: _Optional[str] = ..., kind: _Optional[str] = ..., text: _Optional[str] = ..., page: _Optional[str] = ...) -> None: ...
+    facts: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, service: _Optional[str] = ..., server: _Optional[str] = ..., kind: _Optional[str] = ..., text: _Optional[str] = ..., page: _Optional[str] = ..., facts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CenterView(_message.Message):
     __slots__ = ("id", "state", "address", "leader", "last_heard_s", "heard_by_leader", "trouble")

@@ -42,6 +42,7 @@ class Failure(NamedTuple):
         peer: for a server, the caller's identity or host; for a caller, the server's address.
         deeper: the origin that the error names.
         timeout_s: of calls that have used it up; 0 for the others.
+        place: the frame in which the handler has raised its exception.
     """
 
     service: str
@@ -53,6 +54,7 @@ class Failure(NamedTuple):
     peer: str = ""
     deeper: str = ""
     timeout_s: float = 0.0
+    place: str = ""
 
 
 def cause_of_answer(error: RpcError) -> Cause | None:
@@ -80,7 +82,7 @@ class FailureCounts:
             failure = failure._replace(timeout_s=float(f"{failure.timeout_s:.2g}"))
         with self._lock:
             if len(self._counts) >= KINDS_MAX and failure not in self._counts:
-                failure = failure._replace(detail="", peer="", deeper="", timeout_s=0.0)
+                failure = failure._replace(detail="", peer="", deeper="", timeout_s=0.0, place="")
             self._counts[failure] += 1
 
     def take(self) -> Counter[Failure]:

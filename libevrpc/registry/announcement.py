@@ -56,6 +56,7 @@ class Announcement:
         drained: clients call the server only if they have no other one.
         ready: if False, clients do not find the server.
         owners: for centers only. It includes a removed service that may still have slots.
+        key_tags: for centers only; see `tags.KEY`.
     """
 
     address: str
@@ -67,6 +68,7 @@ class Announcement:
     drained: bool = False
     ready: bool = True
     owners: tuple[SlotOwner, ...] = ()
+    key_tags: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ packages=(
   libfaketime           # wall clocks that jump: unit_test/faults/test_clock.py
   chromium-driver       # the pages in a browser: unit_test/center/test_cluster_page.py
   fonts-dejavu-core
+  libnss3-tools         # gives that browser a client certificate: unit_test/center/test_relay.py
   nginx                 # proxies in front of gRPC: unit_test/interop/test_proxies.py
   haproxy
   redis-server          # the rival of state by key: tools/bench/keys.py

@@ -112,7 +112,7 @@ class Player:
         by_owner = defaultdict[tuple[str, str], list[str]](list)
         for service, number in itertools.product(services, range(KEYS_TRIED)):
             key = f"{service}-{seed}-{number}"
-            owners = {each.service: each.owner for each in owners_of(cluster, key.encode())}
+            owners = {each.service: each.owner for each in owners_of(cluster, key)}
             by_owner[service, owners[service]].append(key)
         return [key for keys in by_owner.values() for key in keys[:KEYS_EACH]]
 

@@ -12,6 +12,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 import libevrpc
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio, testing
 from libevrpc.interceptors import Tracing, _target_attributes
+from libevrpc.registry.targets import parse_target
 from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
@@ -75,7 +76,7 @@ def addresses_of(span):
     ],
 )
 def test_a_target_names_the_group_of_servers(target, address, port):
-    found = _target_attributes(target, "Shop")
+    found = _target_attributes(parse_target(target), "Shop")
     assert (found["server.address"], found.get("server.port")) == (address, port)
 
 

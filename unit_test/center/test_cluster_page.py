@@ -8,6 +8,7 @@ from launch.process import free_ports
 
 from center.embed import CenterNode
 from libevrpc import RpcClient
+from libevrpc.server.server import parts_of
 from unit_test.center.test_services import start_server
 from unit_test.support.pages import get, report, samples
 from unit_test.support.rpc import WAIT_S, wait_until
@@ -40,7 +41,7 @@ def test_the_page_agrees_with_the_cluster(rpc_serve, tmp_path):
         for key in {client.call("Stock.owner", key=str(n)): str(n) for n in range(200)}.values():
             wait_until(
                 lambda key=key: (
-                    report(address, f"/cluster?key={key}")["key_owners"][0]["owner"]
+                    report(address, f"/service?name=Stock&key={key}")["key_owners"][0]["owner"]
                     == client.call("Stock.owner", key=key)
                 )
             )
@@ -52,12 +53,16 @@ def test_the_page_agrees_with_the_cluster(rpc_serve, tmp_path):
         first.server.announce(tags="new")
         wait_until(lambda: first.address in get(address, "/?filter=new")[1])
         second.server.stop()
-        wait_until(lambda: f"{second.address} left" in get(address, "/", Accept="text/html")[1])
+        wait_until(lambda: f"{second.address} stopped" in get(address, "/", Accept="text/html")[1])
         wait_until(lambda: [e["service"] for e in report(address, "/")["clients"]] == ["Stock"])
         page = report(address, "/cluster")
         assert any(each["keys_moved"] for each in page["map_history"])
         assert page["elections"][0]["this_center"] == "LEADING"
         first.server.stop()
+
+
+def center_of(served):
+    return parts_of(served.server).membership.standing().center
 
 
 def look(browser, tmp_path, name):
@@ -105,8 +110,7 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
         follower = leader % 3 + 1
         click(cluster.address(follower))
         wait_until(lambda: browser.current_url.endswith("/cluster"))
-        press("user 42\n", "id", "key")
-        wait_until(lambda: "Stock" in text("key_owners"))
+        wait_until(lambda: "Stock" in text("services"))
         press("typing", "id", "filter")
         cluster.kill(leader)
         wait_until(
@@ -116,6 +120,16 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
         browser.switch_to.active_element.clear()
         look(browser, tmp_path, "cluster")
         assert browser.get_log("browser") == []
+        wait_until(lambda: "election" in text("map_history"))
+        click("Stock")
+        wait_until(lambda: "service?name=" in browser.current_url)
+        press("user 42\n", "id", "key")
+        wait_until(lambda: "'user 42'" in text("key_owners"))
+        click("docs")
+        wait_until(lambda: browser.current_url.endswith("/docs"))
+        wait_until(lambda: all(center_of(each) != cluster.address(leader) for each in servers))
+        click("cluster")
+        wait_until(lambda: "Stock" in text("services"))
         click(servers[0].address)
         wait_until(lambda: "Stock/owner" in text("methods"))
         servers[0].client.future("<img src=x>.y").exception()

@@ -10,6 +10,7 @@ from center.core.events import CenterStatus, NodeStatus
 from center.core.map_state import MapState
 from center.core.messages import State
 from center.monitoring import history
+from center.monitoring.departures import Departures
 from center.monitoring.exchange import Exchange
 from center.monitoring.figures import Figures
 from center.monitoring.monitor import ClusterView
@@ -29,11 +30,14 @@ def map_of(count, moved=0, **fields):
 
 @pytest.fixture
 def changes(monkeypatch):
-    def after(*maps):
-        kept = history.History(print)
+    def after(*maps, goodbyes=None):
+        departures = Departures()
+        kept = history.History(lambda found: departures.note(found, 10.0))
         for each in maps:
             kept.add_map(MapState.of(each))
-        return [each[-2:] for each in kept.maps]
+        if goodbyes is not None:
+            departures.settle(goodbyes, 11.0)
+        return [(moved, history.worded(why)) for *_, moved, why in kept.maps]
 
     monkeypatch.setattr(history.SerialThread, "run", lambda _, job: job())
     return after
@@ -62,6 +66,22 @@ def test_weights_do_not_hide_a_lost_server(changes):
     assert "127.7.7.7:9 left" in changes(map_of(9), map_of(8, weight=0.5))[0][1][0]
 
 
+def test_the_history_tells_a_stop_from_a_loss(changes):
+    why = changes(map_of(4), map_of(2), goodbyes={"127.7.7.7:3": 9.9})[0][1]
+    assert sorted(why) == ["127.7.7.7:3 stopped", "127.7.7.7:4 was lost"]
+
+
+def test_a_server_that_withholds_its_services_one_by_one_is_not_ready_once(changes):
+    def with_server(*services):
+        tags = tuple(f"evrpc-not-ready={each}" for each in "ST" if each not in services)
+        served = map_of(2)
+        changed = replace(served.servers[0], services=services, tags=tags)
+        return replace(served, servers=(changed, served.servers[1]))
+
+    found = changes(with_server("S", "T"), with_server("S"), with_server())
+    assert [why for _, why in found[:-1]] == [("127.7.7.7:1 is not ready",)]
+
+
 def test_a_small_move_is_not_zero(changes):
     assert changes(map_of(2), map_of(3, 1))[0][0] == ("S 0.0244%",)
 
@@ -75,17 +95,19 @@ def test_a_follower_says_that_it_estimates():
     assert "upper bounds" not in text_of(map_of(1))
 
 
-def test_the_services_of_a_server_link_to_its_docs():
+def test_a_server_links_to_its_docs_and_a_service_always_to_its_own_page():
     served = map_of(2)
     local = replace(served.servers[1], address="unix:///run/s")
     served = replace(served, servers=(served.servers[0], local))
     page = text_of(served, accept="text/html")
-    assert page.count('/docs">') == page.count('<a href="//127.7.7.7:1/docs">S</a>') == 1
+    assert page.count('/docs">') == page.count('<a href="//127.7.7.7:1/docs">docs</a>') == 1
+    assert page.count(">S</a>") == page.count('<a href="service?name=S">S</a>') == 3
     assert text_of(served, accept="application/json").count('"services":["S"]') == 2
 
 
 def test_weight_limit_and_a_suspected_owner():
-    text = text_of(map_of(1, weight=12.5, tags=("evrpc-limit=8",), state=ServerState.SUSPECT))
+    tags = "evrpc-limit=8", "evrpc-key=str:S"
+    text = text_of(map_of(1, weight=12.5, tags=tags, state=ServerState.SUSPECT))
     assert "SUSPECT 0 12.5 8 0 S -" in " ".join(text.split())
     assert "SUSPECT" in text.partition("[key_owners]")[2]
 
@@ -93,7 +115,7 @@ def test_weight_limit_and_a_suspected_owner():
 def test_one_long_cell_does_not_widen_every_row():
     served = map_of(100)
     wide = replace(served.servers[0], services=("x" * 1000,))
-    assert len(text_of(replace(served, servers=(wide, *served.servers[1:])))) < 20_000
+    assert len(text_of(replace(served, servers=(wide, *served.servers[1:])))) < 25_000
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from launch.centers import CenterCluster
 
 from libevrpc.cli.main import main
 from unit_test.center.chain import TOKEN, Chain, first_trouble, place_of
+from unit_test.support.browser import is_whole_at
 from unit_test.support.pages import report, samples
 from unit_test.support.rpc import wait_until
 
@@ -25,7 +26,7 @@ def await_status_of_deadlock(address, stuck, capsys):
 
     def names_stuck_server():
         code, text = status()
-        return code == 0 and f"TROUBLE deadlock.Stock at {stuck}: stuck" in text
+        return code == 0 and f"TROUBLE deadlock.Stock at {stuck} is stuck" in text
 
     def link():
         code, text = status("--check", "--json")
@@ -33,7 +34,7 @@ def await_status_of_deadlock(address, stuck, capsys):
 
     # All servers share this process, so on a busy machine they drop out of the map at times.
     wait_until(names_stuck_server, LIMIT_S, status)
-    wait_until(lambda: link() == f"http://{stuck}/rpcz", LIMIT_S, status)
+    wait_until(lambda: link() == f"http://{stuck}/rpcz#running_calls", LIMIT_S, status)
 
 
 @pytest.mark.live
@@ -81,9 +82,12 @@ def test_six_incidents_in_a_browser(browser, tmp_path, capsys):
             browser.get(f"http://{address}/")
             assert "canary.Orders" in browser.find_element("css selector", "#service_map svg").text
             browser.save_screenshot(tmp_path / "cluster.png")
-            server = guilty[name][1]
-            patiently(lambda _, server=server: [browser.find_element("link text", server).click()])
+            lines = is_whole_at(browser, "#trouble summary")
+            assert len(lines) >= 3
+            assert all(len(text) <= 120 and is_whole for text, is_whole in lines), lines
+            link = "css selector", f"[data-key='{name}.Stock stuck'] > a"
+            patiently(lambda _, link=link: [browser.find_element(*link).click()])
             place = place_of(comment)
             patiently(
-                lambda _, place=place: place in browser.find_element("class name", "alarm").text
+                lambda _, place=place: place in browser.find_element("id", "running_calls").text
             )

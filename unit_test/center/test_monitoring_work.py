@@ -108,11 +108,12 @@ def test_charts_take_no_work_for_the_servers_of_other_centers():
 
 def test_the_history_takes_no_work_for_unchanged_servers(monkeypatch):
     def work(size):
-        kept, served = history.History(len), fleet_of(size)
+        kept = history.History(lambda rows: departures.Departures().note(rows, 0))
+        served = fleet_of(size)
         kept.add_map(served)
         following = replace(served, rows=served.rows.updated({"a:1": None}))
         calls = calls_of(lambda: kept.add_map(following))
-        assert kept.maps[0][-1] == ("a:1 left",)
+        assert history.worded(kept.maps[0][-1]) == ("a:1 left",)
         return calls
 
     monkeypatch.setattr(history.SerialThread, "run", lambda _, job: job())

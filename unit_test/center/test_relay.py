@@ -32,6 +32,7 @@ from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.monitoring import page_maker
 from libevrpc.server.server import parts_of
 from libevrpc.system import system
+from unit_test.support.browser import click, import_identity, open_browser, text_of
 from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -134,7 +135,7 @@ def site(tmp_path, monkeypatch):
     keygen(f"cluster keys --centers {HOST}:{ports[1]}")
     listed = Path("keys/center-1/centers_list")
     listed.write_text(listed.read_text().replace(f" {ports[1] - 1} ", f" {ports[0]} "))
-    keygen("identity keys/ops --admin")
+    keygen("identity keys/ops --admin --browser")
     keygen("identity keys/guest")
     keygen("identity keys/stock --serves Stock")
     with ExitStack() as stack:
@@ -242,6 +243,28 @@ def test_links_lead_to_the_relay_and_its_pages_keep_text_as_text(site, monkeypat
     assert (page.kind, HOSTILE in page.text) == ("text/plain; charset=utf-8", True)
     assert "wait_for_lock (center/test_relay.py:" in page.text
     assert "Stock/fail" in site.relayed("guest", server, "status", accept="text/plain").text
+
+
+def test_in_a_browser_an_admin_follows_a_row_of_trouble_to_its_stack(site, monkeypatch, tmp_path):
+    import_identity("keys/ops", tmp_path / "home")
+    site.start_center()
+    server = site.serve()
+    with (
+        RpcClient(server.address, config="keys/ops/libevrpc.ini") as client,
+        open_browser(monkeypatch, tmp_path / "home") as browser,
+    ):
+        browser.get(f"https://{site.center}/")
+        line = f"center/test_relay.py:{Stock.fail.__code__.co_firstlineno + 1}"
+
+        def names_line():
+            assert client.future("Stock.fail").exception()
+            return f"ValueError at {line}." in text_of(browser, "#trouble")
+
+        wait_until(names_line, what=lambda: text_of(browser))
+        click(browser, "#trouble li > a[href$='#exceptions']")
+        wait_until(lambda: f"\n    Stock.fail ({line})" in text_of(browser))
+        assert browser.current_url.startswith(f"https://{site.center}/server?")
+        assert HOSTILE in text_of(browser)
 
 
 def test_the_filter_reaches_the_server(site, monkeypatch):

@@ -2,11 +2,13 @@
 
 from dataclasses import replace
 from itertools import count
+from uuid import UUID
 
 import pytest
 
-from libevrpc.balancing.slots import KEY_SLOTS
-from libevrpc.balancing.tags import has_ownership, own_tags, without_ownership
+from libevrpc.balancing.slots import KEY_SLOTS, SlotTable
+from libevrpc.balancing.tags import has_ownership, key_tag, own_tags, without_ownership
+from libevrpc.call.keys import bytes_of
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 from libevrpc.cluster.ownership import (
     Change,
@@ -334,4 +336,36 @@ def test_a_table_of_another_size_grants_nothing(new):
 def test_the_owners_of_a_key_are_named_for_each_service_with_servers():
     tables = ServiceTable(("b.B", "a.A"), (0,), bytes(2)), ServiceTable(("c.C",), (), b"")
     cluster = ClusterMap("c", 1, 1, (ServerEntry("s:1", ("a.A", "b.B")),), tables)
-    assert owners_of(cluster, b"ada") == [("a.A", 0, "s:1", "UP"), ("b.B", 0, "s:1", "UP")]
+    assert owners_of(cluster, "ada") == []
+    rows = [(name, "'ada'", 0, "s:1", "UP") for name in ("a.A", "b.B")]
+    assert owners_of(cluster, "ada", ["a.A", "b.B", "c.C"]) == rows
+
+
+AN_ID = UUID("c0ffee00-0000-4000-8000-0000000abcde")
+
+
+@pytest.mark.parametrize(
+    ("types", "typed", "keys"),
+    [
+        *(([UUID], each, [AN_ID]) for each in (str(AN_ID).upper(), AN_ID.hex, f" {AN_ID} ")),
+        ([int], " +007 ", [7]),
+        ([str], "Ada ", ["Ada "]),
+        ([bytes], "\udcff", [b"\xff"]),
+        ([str, UUID], AN_ID.hex, [AN_ID.hex, AN_ID]),
+        ([str, int], "7", [7]),
+    ],
+)
+def test_a_typed_key_is_read_as_its_service_reads_it(types, typed, keys):
+    cluster = cluster_with_key(types)
+    slots = SlotTable(cluster.servers, cluster.tables[0].owners)
+    assert [e.slot for e in owners_of(cluster, typed)] == [slots.slot_of(bytes_of(e)) for e in keys]
+
+
+def test_a_text_that_is_no_key_of_a_service_has_no_owner():
+    rows = owners_of(cluster_with_key([UUID, int]), "ada")
+    assert rows == [("S", "'ada'", None, "", "its key is of type UUID or int")]
+
+
+def cluster_with_key(types):
+    server = ServerEntry("s:1", ("S", "T"), tags=(key_tag("S", types),))
+    return ClusterMap("c", 1, 1, (server,), (ServiceTable(("S", "T"), (0,), bytes(8192)),))

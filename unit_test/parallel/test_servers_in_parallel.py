@@ -19,7 +19,8 @@ from libevrpc.observe.metrics import Histogram
 from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.server.executors.coroutines import CoroutineRunner
-from libevrpc.server.monitoring.stacks import task_stacks, thread_stacks
+from libevrpc.server.monitoring.running import task_stacks
+from libevrpc.server.monitoring.stacks import thread_stacks
 from libevrpc.server.server import parts_of
 from unit_test.support.rpc import ECHO, WAIT_S, Raw, body, wait_until
 from unit_test.support.threads import THREADS, on_threads

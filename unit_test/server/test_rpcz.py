@@ -11,11 +11,12 @@ import msgpack
 import pytest
 from launch.process import Process
 
-from libevrpc import RpcClient, RpcError
+from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.cli.main import main
 from libevrpc.server.calls.history import KEPT
 from libevrpc.server.monitoring import page_maker
 from libevrpc.server.monitoring.running import LISTED_MAX
+from libevrpc.server.monitoring.stacks import Raised
 from libevrpc.server.processes.child import Parent
 from unit_test.support.pages import get, report
 from unit_test.support.rpc import WAIT_S, wait_until
@@ -52,6 +53,46 @@ def tokens(tmp_path, capsys):
 def read(address, token, path="/rpcz"):
     headers = {"Authorization": f"Bearer {token}", "Accept": "application/json"}
     return json.loads(get(address, path, **headers)[1])
+
+
+class Shop:
+    def parse(self):
+        json.loads("{")
+
+    async def together(self):
+        async def fail():
+            return 1 / 0
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
+
+    def missing(self):
+        raise RpcError(StatusCode.NOT_FOUND, "an ordinary answer")
+
+
+@pytest.mark.parametrize("is_admin", [True, False])
+def test_exceptions_keep_their_stacks_among_many_other_errors(rpc_serve, is_admin):
+    served = rpc_serve(Shop(), admins="*" if is_admin else "ops")
+    for name in ("parse", "together", "parse", *["missing"] * KEPT):
+        assert served.client.future(f"Shop.{name}").exception()
+    rows = report(served.address, "/rpcz")["exceptions"]
+    assert [each["method"] for each in rows] == ["Shop/parse", "Shop/together"]
+    stacks = [[line.partition(" ")[0] for line in each["stack"]] for each in rows]
+    if is_admin:
+        assert (stacks[0][-2:], stacks[1]) == (["loads", "Shop.parse"], [FAIL])
+        assert "JSONDecodeError" in rows[0]["text"]
+    else:
+        assert (stacks, rows[0]["text"]) == ([[], []], "")
+
+
+FAIL = "Shop.together.<locals>.fail"
+
+
+def test_the_failing_line_is_the_last_one_outside_the_libraries():
+    with pytest.raises(ValueError, match="Expecting") as caught:
+        Shop().parse()
+    line = Shop.parse.__code__.co_firstlineno + 1
+    assert Raised.of(caught.value).place == f"Shop.parse (server/test_rpcz.py:{line})"
 
 
 def test_only_an_admin_sees_stacks_texts_and_origins(rpc_serve, tokens, tmp_path):

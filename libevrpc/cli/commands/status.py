@@ -64,7 +64,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--key",
         metavar="KEY",
-        help="print only the server that owns this key, in each service or in those of --service",
+        help="print only the owner of this key, in each service that declares one or in those of"
+        " --service",
     )
     parser.add_argument("--watch", action="store_true", help="ask again and again, until Ctrl-C")
     parser.add_argument(
@@ -106,9 +107,10 @@ def _show_owners(target: Target, given: argparse.Namespace) -> ExitStatus:
     wanted = {each: named(each, known) for each in _services_in(given)}
     if missing := [name for name, found in wanted.items() if not found]:
         raise RpcError(StatusCode.NOT_FOUND, _no_server(missing[0], known))
-    names = {name for found in wanted.values() for name in found} or {*known}
-    key = given.key.encode(errors="surrogateescape")  # the bytes as typed, if they are no text
-    rows = [row for row in owners_of(cluster, key) if row.service in names]
+    names = {name for found in wanted.values() for name in found}
+    if not (rows := owners_of(cluster, given.key, names)):
+        text = "no service declares a key; for the keys that clients pass, name one with --service"
+        raise RpcError(StatusCode.NOT_FOUND, text)
     if given.json:
         print_json({"key_owners": [row._asdict() for row in rows]})
     else:
@@ -199,7 +201,10 @@ def _heading(row: center_pb2.TroubleView) -> str:
 def _trouble_json(trouble: center_pb2.TroubleResponse) -> dict[str, Any]:
     names = "service", "server", "kind", "text", "page"
     return {
-        "trouble": [{name: getattr(row, name) for name in names} for row in trouble.rows],
+        "trouble": [
+            {name: getattr(row, name) for name in names} | {"facts": row.facts[:]}
+            for row in trouble.rows
+        ],
         "stuck": list(trouble.stuck),
         "lost": [
             {"address": each.address, "service": each.service, "age_s": round(each.age_s, 3)}
@@ -430,9 +435,9 @@ def _show_trouble(title: str, trouble: Sequence[center_pb2.TroubleView]) -> None
     for line in title.splitlines():
         print_line(line)
     for row in trouble:
-        print_line(f"TROUBLE {_heading(row)}".rstrip())
-        print_line(f"  {row.text}")
-        print_line(f"  {row.page}")
+        print_line(f"TROUBLE {row.text}")
+        for line in (*row.facts, row.page):
+            print_line(f"  {line}")
 
 
 def _heard(center: center_pb2.CenterView, status: center_pb2.StatusResponse) -> str:

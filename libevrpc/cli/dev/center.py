@@ -1,16 +1,20 @@
 """`TemporaryCenter`: the only center of a cluster that lives as long as `libevrpc dev`."""
 
+import contextlib
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
 from libevrpc import RpcClient
+from libevrpc.balancing.tags import NOT_READY
 from libevrpc.cli.children import Child
 from libevrpc.cli.dev.log import CENTER_LABEL, LabelledLog, read_lines
 from libevrpc.cli.dev.ports import free_port
 from libevrpc.cluster.clustermap import TEMPORARY_PREFIX
+from libevrpc.cluster.findings import Kind
 from libevrpc.config.loading import INTERNAL, PREFIX
 from libevrpc.errors import ConfigError, RpcError
 from libevrpc.gen import center_pb2
@@ -22,6 +26,7 @@ PAUSE_MAX_S = 3000.0
 _TRIES_MAX = 3
 """Another program may take a free port before the center has started."""
 _STOP_S = 2.0
+_TEXT_CHARS_MAX = 500
 _CENTER = center_pb2.DESCRIPTOR.services_by_name["Center"]
 
 
@@ -48,6 +53,7 @@ class TemporaryCenter:
             reason = first_line.removeprefix("refused: ") or "see its log"
             raise ConfigError(f"the center cannot start: {reason}")
         self.address = format_address(host, port)
+        self._failed: dict[str, str] = {}  # the sessions of `report_failure`
         # The caller's settings, such as those of TLS, are for the services.
         self._client = RpcClient(self.address, tls="off", token_file="", wire="prpc", **INTERNAL)
 
@@ -83,13 +89,32 @@ class TemporaryCenter:
         """True if its process has ended."""
         return self._child.process.poll() is not None
 
-    def server_states(self) -> list[str]:
-        """Return the state of each registered server; none if the center does not answer."""
+    def servers(self) -> list[center_pb2.ServerView]:
+        """Return the registered servers; none if the center does not answer."""
         try:
             status = self._client.stub(_CENTER).Status(center_pb2.StatusRequest())
         except RpcError:
             return []
-        return [each.state for each in status.servers]
+        return list(status.servers)
+
+    def report_failure(self, address: str, services: Sequence[str], text: str) -> None:
+        """Report in place of a server that cannot start, so that the cluster's page shows why."""
+        finding = center_pb2.Finding(kind=Kind.DOWN, text=text[:_TEXT_CHARS_MAX])
+        report = center_pb2.ReportRequest(
+            address=address,
+            tags=[NOT_READY + each for each in services],
+            session=self._failed.setdefault(address, os.urandom(8).hex()),
+            digest=center_pb2.Digest(span_s=1.0, findings=[finding]).SerializeToString(),
+        )
+        with contextlib.suppress(RpcError):
+            self._client.stub(_CENTER).Report(report)
+
+    def end_failure(self, address: str) -> None:
+        """Undo `report_failure`, if it was called."""
+        if session := self._failed.pop(address, ""):
+            goodbye = center_pb2.GoodbyeRequest(address=address, session=session)
+            with contextlib.suppress(RpcError):
+                self._client.stub(_CENTER).Goodbye(goodbye)
 
     def stop(self) -> None:
         """End the process."""

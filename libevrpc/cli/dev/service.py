@@ -52,6 +52,8 @@ class Service:
     Attributes:
         is_listening: the process has printed that.
         last_line: of its output, which names the cause if the command was wrong.
+        failure: why its process has ended before it listened; empty if it has not.
+        names: the services that it has offered last, or else its label.
     """
 
     def __init__(
@@ -59,7 +61,8 @@ class Service:
     ) -> None:
         self.label = label
         self.is_listening = False
-        self.last_line = ""
+        self.last_line = self.failure = ""
+        self.names: Sequence[str] = [label]
         folder = os.path.dirname(os.path.abspath(split_target(target)[0]))
         self.files = ImportedFiles(record, {os.getcwd(), folder})
         self._target = target
@@ -76,11 +79,17 @@ class Service:
         """True from `start` until `finish`, or until `take_status` has returned a status."""
         return self._child is not None
 
+    @property
+    def address(self) -> str:
+        """Where it has listened last, or else an address that stands for it."""
+        self._port = self._port or free_port(self._launch.host)
+        return format_address(self._launch.host, self._port)
+
     def start(self) -> None:
         """Start a process."""
         launch = self._launch
         self.files.reset()
-        self.is_listening = False
+        self.is_listening, self.failure = False, ""
         port = free_port(launch.host, self._port) if launch.keeps_port and self._port else 0
         self._child = Child(
             # With -P, the user's modules are found only once libevrpc has imported its own.
@@ -111,6 +120,8 @@ class Service:
             return None
         if (status := self._child.process.poll()) is not None:
             self.finish(0.0)
+            cause = self.last_line.removeprefix("libevrpc: ") or f"status {status}"
+            self.failure = "" if self.is_listening else f"It cannot start: {cause}"
         elif monotonic_s() >= self._search_at_s:
             self._find_descendants(self._child)
         return status

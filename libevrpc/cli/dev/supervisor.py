@@ -72,6 +72,8 @@ class Supervisor:
                 # Ctrl-C reaches the services too.
                 if (status := each.take_status()) is not None and not signals.received:
                     self._on_end(each, status)
+                if each.failure:
+                    self._center.report_failure(each.address, each.names, each.failure)
             if self._announce is not None:
                 self._announce_if_ready(self._announce)
             began_s = monotonic_s()
@@ -98,7 +100,7 @@ class Supervisor:
             self._listening_since_s = math.inf
             return
         self._listening_since_s = min(self._listening_since_s, now_s)
-        states = self._center.server_states()
+        states = [each.state for each in self._center.servers()]
         if "NOT_READY" in states:
             return
         if len(states) < self._servers:
@@ -120,7 +122,10 @@ class Supervisor:
         return edits
 
     def _restart(self, edits: dict[Service, str]) -> None:
+        offered = {each.address: each.services[:] for each in self._center.servers()}
         for each, path in edits.items():
+            each.names = offered.get(each.address) or each.names
+            self._center.end_failure(each.address)
             with contextlib.suppress(OSError, ValueError):  # It may be on another drive.
                 path = min(path, os.path.relpath(path), key=len)
             self._log.write(OWN_LABEL, f"{visible(path)} has changed; restarting {each.label}")

@@ -1,6 +1,6 @@
 """Pages of facts and tables: HTML for browsers, JSON by `Accept`, otherwise text."""
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
 from pathlib import Path
@@ -22,6 +22,7 @@ _CHART_ROWS = 20
 _MARKS = {
     **dict.fromkeys(("LEADING", "UP", "SERVING", "OK"), "good"),
     **dict.fromkeys(("LOOKING", "SUSPECT", "STOPPING", "UNREACHABLE", "LOST", "STUCK"), "bad"),
+    "SILENT": "bad",
     **dict.fromkeys(("DRAINING", "REGISTERING", "NOT_READY"), "held"),
 }
 
@@ -57,7 +58,7 @@ class Link:
 
 
 class Lines(tuple[str, ...]):
-    """A cell with several texts, which HTML shows below each other."""
+    """The last cell of a row, with several texts that are shown below each other."""
 
     __slots__ = ()
 
@@ -74,6 +75,8 @@ class Table:
         parameter: of the query; a form above the table sets it.
         alarms: the rows that begin with one of these texts are red.
         picture: HTML that stands above the table, made only for a browser.
+        wraps: in a narrow window, the cells of a row wrap, each with its label.
+        item: returns the HTML of a row as the item of a list, which then replaces the table.
     """
 
     name: str
@@ -84,6 +87,8 @@ class Table:
     parameter: str = ""
     alarms: Collection[str] = ()
     picture: Callable[[], str] = str
+    wraps: bool = False
+    item: Callable[[Sequence[Any]], str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +126,7 @@ def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpRep
         for table in report.tables
     ]
     if "text/html" in accepted.lower():
-        body = "".join(_section(table, rows, query) for table, rows in tables)
+        body = "".join(_section(table, rows, query, report.subject) for table, rows in tables)
         main = _main(report, _form("filter", query, report.subject) + body)
         return _FRAME.reply(report.title, request.head.path[1:] or menu[0], menu, main)
     if "application/json" in accepted.lower():
@@ -134,11 +139,18 @@ def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpRep
         return HttpReply.json(200, {**report.facts, **lists}, *PAGE_HEADERS)
     lines = [report.title, *(f"{name}: {_cell(value)}" for name, value in report.facts.items())]
     for table, rows in tables:
-        cells = [table.columns.split(), *(list(map(_cell, row)) for row in rows)]
-        widths = [min(PADDED_MAX, max(map(len, column))) for column in zip(*cells, strict=True)]
         lines += ["", f"[{table.name}] {one_line(table.note)}".rstrip()]
-        lines += ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in cells]
+        lines += _as_text([table.columns.split(), *rows])
     return HttpReply.text(200, "\n".join([*lines, ""]), *PAGE_HEADERS)
+
+
+def _as_text(rows: Sequence[Sequence[Any]]) -> Iterator[str]:
+    cells = [["" if isinstance(each, Lines) else _cell(each) for each in row] for row in rows]
+    widths = [min(PADDED_MAX, max(map(len, column))) for column in zip(*cells, strict=True)]
+    for row, texts in zip(rows, cells, strict=True):
+        yield "  ".join(map(str.ljust, texts, widths, strict=False)).rstrip()
+        if isinstance(row[-1], Lines):
+            yield from (f"    {one_line(each)}" for each in row[-1])
 
 
 def _plain(value: Any) -> Any:
@@ -172,6 +184,8 @@ def _value(value: Any, links: Mapping[str, str]) -> str:
         return "".join(f"<div>{escape(one_line(each))}</div>" for each in value)
     if isinstance(value, Link):
         return f'<a href="{escape(value.url)}">{_value(value.value, {})}</a>'
+    if isinstance(value, tuple) and any(each in links for each in value):
+        return f'<div class="names">{", ".join(_value(each, links) for each in value)}</div>'
     if text in links:
         return f'<a href="{escape(links[text])}">{escape(text)}</a>'
     if text in _MARKS:
@@ -202,25 +216,38 @@ def _form(name: str, query: Mapping[str, str], kept: tuple[str, str] | None = No
     return f'<form action="#{name}"><label>{_label(name)} {box}</label><button>Show</button></form>'
 
 
-def _section(table: Table, rows: Sequence[Sequence[Any]], query: Mapping[str, str]) -> str:
-    names, shown, title = table.columns.split(), rows[:ROWS_MAX], _label(table.name)
+def _section(
+    table: Table,
+    rows: Sequence[Sequence[Any]],
+    query: Mapping[str, str],
+    subject: tuple[str, str] | None,
+) -> str:
+    shown = rows[:ROWS_MAX]
+    count = f"{len(shown)} of {len(table.rows)}" if len(shown) < len(table.rows) else len(shown)
+    body = f"<ul>{''.join(map(table.item, shown))}</ul>" if table.item else _table(table, shown)
+    return (
+        f'<section id="{table.name}"><h2>{_label(table.name)} <small>{count}</small></h2>'
+        f"<p>{escape(table.note)}</p>{table.parameter and _form(table.parameter, query, subject)}"
+        f"{table.picture()}{body}</section>"
+    )
+
+
+def _table(table: Table, rows: Sequence[Sequence[Any]]) -> str:
+    labels = list(map(_label, table.columns.split()))
     kinds = [
-        ' class="number"' * any(isinstance(_plain(row[index]), int | float) for row in shown)
-        for index in range(len(names))
+        ' class="number"' * any(isinstance(_plain(row[index]), int | float) for row in rows)
+        + f' data-label="{label}"' * table.wraps
+        for index, label in enumerate(labels)
     ]
-    head = "".join(f"<th{kind}>{_label(name)}" for name, kind in zip(names, kinds, strict=True))
+    head = "".join(f"<th{kind}>{label}" for label, kind in zip(labels, kinds, strict=True))
     body = "".join(
         ('<tr class="alarm">' if row[0] in table.alarms else "<tr>")
         + "".join(f"<td{k}>{_value(v, table.links)}" for v, k in zip(row, kinds, strict=True))
-        for row in shown
+        for row in rows
     )
-    count = f"{len(shown)} of {len(table.rows)}" if len(shown) < len(table.rows) else len(shown)
     return (
-        f'<section id="{table.name}"><h2>{title} <small>{count}</small></h2>'
-        f"<p>{escape(table.note)}</p>{table.parameter and _form(table.parameter, query)}"
-        f"{table.picture()}"
-        f'<div class="table" role="region" aria-label="{title}" tabindex="0"'
-        f"{'' if rows else ' hidden'}><table><thead><tr>{head}<tbody>{body}</table></div></section>"
+        f'<div class="table" role="region" aria-label="{_label(table.name)}" tabindex="0"'
+        f"{'' if rows else ' hidden'}><table><thead><tr>{head}<tbody>{body}</table></div>"
     )
 
 

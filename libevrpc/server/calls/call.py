@@ -79,6 +79,7 @@ from libevrpc.server.calls.controller import EndHooks, ServerController, control
 from libevrpc.server.calls.escapes import Escapes, hop_of
 from libevrpc.server.calls.overload import Ticket
 from libevrpc.server.calls.stop_notice import StopNotice
+from libevrpc.server.monitoring.stacks import Raised
 from libevrpc.server.processes.forks import end_child
 from libevrpc.server.services.methods import MethodEntry
 
@@ -366,7 +367,7 @@ class ServerCall(CallCore):
         offered_s, offer_pause_s: see `Moves`.
         hop: the handler's own call whose error it has failed with, or that it was waiting for
             shortly before its deadline.
-        exception: the name of the undeclared class that its handler has raised, if any.
+        exception: the undeclared one that its handler has raised, if any.
         token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
         end_hooks: see `add_end_hook`; None if none was ever added.
@@ -390,7 +391,7 @@ class ServerCall(CallCore):
     abandoned_s = inf
     offered_s = 0.0
     offer_pause_s = 0.0
-    exception = ""
+    exception = Raised()
     token_name = ""
     hop: Hop | None = None
     stream: ServerStream | None = None
@@ -735,7 +736,7 @@ class ServerCall(CallCore):
             return controller.failure  # grpcio's base classes set a code and then raise
         if in_reply and isinstance(exc, Exception):
             return escapes.of_reply(label, exc)
-        self.exception = type(exc).__name__
+        self.exception = Raised.of(exc)
         error = escapes.of_exception(label, exc)
         error.text = (controller.details() if controller else "") or error.text
         return error

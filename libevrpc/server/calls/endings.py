@@ -81,7 +81,9 @@ def count_end(history: CallHistory, call: ServerCall, outcome: Outcome) -> None:
     elif isinstance(outcome, RpcError):
         call.failed = True
         fault = _ends_in_fault(call, outcome, now_s)
-        history.add_error("failed", entry, peer, outcome, stages_s, fault=fault)
+        past = history.add_error("failed", entry, peer, outcome, stages_s, fault=fault)
+        if call.exception.stack:
+            history.add_exception(past, call.exception.stack)
         _count_failure(history, call, outcome, stages_s, fault)
     elif now_s - call.arrived_s > call.owner.settings.slow_call_s and not may_last:
         history.add_slow(entry, peer, stages_s)
@@ -149,7 +151,8 @@ def _count_failure(
     caller = next(iter(call.owner.identities(call)), host_of(call.owner.peer))
     deeper = call.origin * (cause is Cause.NESTED)
     kind = entry.service, entry.method, cause, status, fault
-    history.failures.add(Failure(*kind, call.exception, caller, deeper, timeout_s))
+    name, place, _ = call.exception
+    history.failures.add(Failure(*kind, name, caller, deeper, timeout_s, place))
 
 
 def _cause_of_fault(call: ServerCall, error: RpcError, stages_s: Stages) -> Cause:

@@ -44,6 +44,7 @@ class CallHistory:
     """See the module. Thread-safe.
 
     Attributes:
+        exceptions: the latest call of each method that has failed with each stack.
         counts: of each ending, and of each other event.
         errors: the calls with an `Ending`, by service, method and status.
         faults: how many of the errors count against the server.
@@ -53,6 +54,7 @@ class CallHistory:
     def __init__(self) -> None:
         self.slow: deque[PastCall] = deque(maxlen=KEPT)
         self.failed: deque[PastCall] = deque(maxlen=KEPT)
+        self.exceptions: dict[tuple[str, tuple[str, ...]], PastCall] = {}
         self.counts: Counter[Counted] = Counter()
         self.errors: Counter[tuple[str, str, str]] = Counter()
         self.faults = 0
@@ -73,7 +75,7 @@ class CallHistory:
         stages_s: Stages = _NO_STAGES,
         *,
         fault: bool = False,
-    ) -> None:
+    ) -> PastCall:
         """Count and keep a call. Unknown methods have no name, or callers could add metrics."""
         service = ""
         method = ""
@@ -92,6 +94,15 @@ class CallHistory:
             self.counts[ending] += 1
             self.errors[service, method, code] += 1
             self.faults += fault
+        return call
+
+    def add_exception(self, call: PastCall, stack: tuple[str, ...]) -> None:
+        """Keep a failed call's stack. Other errors, however many, do not push it out."""
+        with self._lock:
+            self.exceptions.pop((call.method, stack), None)
+            self.exceptions[call.method, stack] = call
+            if len(self.exceptions) > KEPT:
+                del self.exceptions[next(iter(self.exceptions))]
 
     def count(self, event: Counted) -> None:
         """Count an event that is no error."""

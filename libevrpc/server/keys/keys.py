@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any
 
-from libevrpc.balancing.tags import OWN_STATE
+from libevrpc.balancing.tags import OWN_STATE, key_tag
 from libevrpc.call.keys import DeclaredKey
 from libevrpc.clock import monotonic_s
 from libevrpc.config.derived import tls_mode
@@ -41,6 +41,7 @@ class _Served:
     service: KeyedService
     entries: list[MethodEntry]
     target: object
+    key_types: set[type]
     is_removed: bool = False
 
     @property
@@ -74,6 +75,14 @@ class Keys:
     def owners(self) -> tuple[KeyedService, ...]:
         """Return the services whose slots the centers assign. Thread-safe."""
         return tuple(each for each in self._services() if each.owner is not None)
+
+    def tags(self) -> tuple[str, ...]:
+        """Return the tags with the types of the keys. Thread-safe."""
+        return tuple(
+            key_tag(name, each.key_types or {str})
+            for name, each in self._served.items()
+            if not each.is_removed and (each.service.owner is None or each.key_types - {str})
+        )
 
     def count_unfinished(self, is_drained: bool) -> int:
         """Count the services with slots that should be elsewhere, and are not. Thread-safe."""
@@ -112,7 +121,8 @@ class Keys:
         if states_of(target, name, key.spill) and not key.spill:
             mark_stateful(key, entries)
         service = KeyedService(name, key, self._settings, self._policy, self._threads.wait_for)
-        served = _Served(service, entries, target)
+        types = {kind for each in entries for kind in key.types_in(each.request_type)}
+        served = _Served(service, entries, target, types)
         if self._address is not None:
             self._check(served)
             self._start(served, self._address)

@@ -134,8 +134,9 @@ class KeyedService:
         self._counts.setdefault(int(now_s), counts)
         recent = counts - self._counts[min(self._counts)]
         failed, lost = recent[KeyCount.KEY_FAILED_SAVES], recent[KeyCount.KEYS_ABANDONED]
-        text = f"{counted(failed, 'failed save')} and {counted(lost, 'abandoned value')}"
-        return f"It has had {text} in the last minute." if failed or lost else ""
+        found = (failed, "failed save"), (lost, "abandoned value")
+        text = " and ".join(counted(*each) for each in found if each[0])
+        return f"It has had {text} in the last minute." if text else ""
 
     def want(self, wanted: bool) -> None:
         """See `Owner.want`."""

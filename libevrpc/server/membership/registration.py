@@ -52,7 +52,8 @@ class Standing:
         drained: by an operator.
         ready: as the application says.
         awaits_registry: see `Membership.awaits_registry`. The announcement does not depend on it.
-        owners: see `Announcement`.
+        owners, key_tags: see `Announcement`.
+        center: to which it reports; empty if there is none.
     """
 
     settings: ServerSettings
@@ -60,6 +61,8 @@ class Standing:
     ready: bool = True
     awaits_registry: bool = False
     owners: tuple[SlotOwner, ...] = ()
+    key_tags: tuple[str, ...] = ()
+    center: str = ""
 
 
 class Registration:
@@ -119,6 +122,11 @@ class Registration:
         was_accepted = all(each.was_accepted for each in self._registrars)
         return was_accepted and self._statistics is not None and self._statistics().calls > 0
 
+    @property
+    def center(self) -> str:
+        """The center that gets the reports at present; empty if there is none. Any thread."""
+        return next(filter(None, (getattr(each, "center", "") for each in self._registrars)), "")
+
     def start(self, offers: Mapping[str, Offer | None], standing: Standing) -> None:
         """Announce the server with its services, and report its load from now on."""
         announcement = self._announcement(offers, standing)
@@ -169,6 +177,7 @@ class Registration:
             drained=standing.drained,
             ready=standing.ready,
             owners=standing.owners,
+            key_tags=standing.key_tags,
         )
 
 

@@ -21,7 +21,10 @@ from libevrpc.server.monitoring.stacks import Stack, thread_stacks
 from libevrpc.server.monitoring.watch import Stuck
 
 if TYPE_CHECKING:
+    import asyncio
+
     from libevrpc.server.membership.registration import Standing
+    from libevrpc.server.services.methods import MethodEntry
     from libevrpc.server.threads import ServerThreads
 
 _SAMPLED_MAX = 8
@@ -66,8 +69,8 @@ class ServerDigests:
         self._frozen: dict[str, tuple[int, float, list[int]]] = {}
         self._offer: list[str] = []
         self._change = "", 0.0
-        # By service and cause, how often handlers were seen in each place and nested call.
-        self._places: dict[tuple[str, str], Counter[tuple[str, str]]] = {}
+        # By kind of finding, how often handlers were seen in each place and nested call.
+        self._places: dict[tuple[str, str, bool], Counter[tuple[str, str]]] = {}
 
     def make(self) -> LastMinute:
         """Return the digest and the calls of the last minute."""
@@ -78,23 +81,41 @@ class ServerDigests:
     def _make(self, now_s: float) -> bytes:
         calls = [call for each in self._threads.pool for call in each.calls.unfinished.copy()]
         calls = [call for call in calls if not any(call.entry.streams) and not call.replied_early]
-        digest = self._digester.digest(self._read(calls, now_s))
+        digest = self._digester.digest(self._read(calls, now_s), self._loop_of)
         if (stuck := self._threads.watch.look()).total:
-            digest.findings.insert(0, _stuck_finding(stuck))
+            digest.findings.insert(0, _stuck_finding(stuck, self._running_on_loop()))
         earlier, self._places = self._places, {}
         for finding in (*digest.findings, *digest.minor):
             if finding.kind in LATE_KINDS and not finding.target:
-                key = finding.service, finding.cause
+                key = finding.service, finding.cause, bool(finding.blocked_s)
                 places = self._places[key] = earlier.get(key, Counter())
                 places.update(self._sample(finding, calls, stuck, now_s))
                 finding.place, finding.deeper = max(
                     places, key=places.__getitem__, default=("", "")
                 )
-        if self._places and not admin_among((), self._admins):
+        has_places = any(each.place for each in (*digest.findings, *digest.minor))
+        if has_places and not admin_among((), self._admins):
             digest.hides_stacks = True
             digest.admins.extend(map(wire_text, " ".join(self._admins).split()[:_ADMINS_MAX]))
         self._add_change(digest, now_s)
         return encode(digest, DIGEST_BYTES_MAX)
+
+    def _loop_of(self, finding: Finding) -> asyncio.AbstractEventLoop | None:
+        """Return the asyncio loop if the handlers of a finding use it."""
+        if (runner := self._threads.runner) is None:
+            return None
+        methods = () if finding.target else finding.methods[:1]
+        entries = self._threads.pool[0].calls.methods.by_name.values()
+        own = (each for each in entries if each.is_async and each.service == finding.service)
+        return runner.loop if any(e.method in methods or not methods for e in own) else None
+
+    def _running_on_loop(self) -> MethodEntry | None:
+        """Return the method whose handler has the asyncio loop at this moment."""
+        runner = self._threads.runner
+        for call, task in runner.tasks.copy().items() if runner else ():
+            if getattr(task.get_coro(), "cr_running", False):
+                return call.entry
+        return None
 
     def _read(self, calls: Sequence[ServerCall], now_s: float) -> Counts:
         pool, counts = self._threads.pool, read_failures(self._threads, now_s)
@@ -124,8 +145,11 @@ class ServerDigests:
     ) -> list[tuple[str, str]]:
         """Return where the late handlers of a finding are now, and which calls they wait for."""
         runner = self._threads.runner
-        if finding.kind == Kind.STUCK and stuck.blocked_s and runner is not None:
-            return [(_place_in(each), "") for each in thread_stacks([runner.thread]).values()]
+        if finding.blocked_s and runner is not None:
+            stalls, entry = self._digester.stalls, self._running_on_loop()
+            other = wire_text(entry.label) if entry and entry.service != finding.service else ""
+            threads = [runner.thread] if stuck.blocked_s or (stalls and stalls.is_blocked) else []
+            return [(_place_in(each), other) for each in thread_stacks(threads).values()]
         arrived_s = now_s - (finding.over_s or finding.timeout_s / 2)
         late = [
             call
@@ -166,20 +190,15 @@ def _place_in(stack: Stack) -> str:
     return " < ".join(map(wire_text, frames))
 
 
-def _stuck_finding(stuck: Stuck) -> Finding:
-    texts = []
-    if stuck.blocked_s:
-        texts.append(f"Its asyncio loop has been blocked for {stuck.blocked_s:.0f} s.")
-    if stuck.calls:
-        method = wire_text(f"{stuck.service}.{stuck.method}")
-        texts.append(
-            f"A handler of {method} still runs {stuck.late_s:.0f} s after its deadline;"
-            f" {stuck.calls} in all."
-        )
+def _stuck_finding(stuck: Stuck, on_loop: MethodEntry | None) -> Finding:
+    """Return the finding of the service that blocks the loop or has the oldest stuck handler."""
+    method = wire_text(f"{stuck.service}.{stuck.method}")
+    text = f"A handler of {method} still runs {stuck.late_s:.0f} s after its deadline"
     return Finding(
         kind=Kind.STUCK,
-        service=stuck.service,
-        text=" ".join(texts),
+        service=on_loop.service if on_loop and stuck.blocked_s else stuck.service,
+        text=f"{text}; {stuck.calls} in all." * bool(stuck.calls),
+        blocked_s=stuck.blocked_s,
         share=1.0,
         methods=[stuck.method] if stuck.calls else [],
         since_s=max(stuck.blocked_s, stuck.late_s),

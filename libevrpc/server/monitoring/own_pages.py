@@ -56,6 +56,9 @@ class OwnPages:
         if settings.monitor_pages:
             pages._monitors_ = {f"/{name}": MonitorPage(self._page) for name in ("", *pages._menu_)}
             pages._monitors_["/docs"] = MonitorPage(self._docs)
+            if "center://" in settings.registry:
+                pages._monitors_["/cluster"] = MonitorPage(self._cluster)
+                pages._menu_.insert(0, "cluster")
         pages._monitors_["/openapi.json"] = MonitorPage(self._openapi)
 
     def figures(self) -> Figures:
@@ -83,6 +86,12 @@ class OwnPages:
         if child is None or request.port in child.ports:
             return monitor.page(request, self.pages)
         return monitor.page(request, self.pages, Whole(address, child.gather, child.gather_running))
+
+    def _cluster(self, request: HttpRequest) -> HttpReply:
+        from libevrpc.protocols.http.messages import HttpReply
+
+        *_, standing = self._read()
+        return HttpReply(307, b"", (("Location", f"//{standing.center}/cluster"),))
 
     def _docs(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.docs import docs_page

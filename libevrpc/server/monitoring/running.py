@@ -1,12 +1,16 @@
 """The handlers that are running, and which of them are stuck."""
 
+import contextlib
+import threading
 from collections.abc import Iterable, Sequence
+from contextvars import Context
 from heapq import nsmallest
 from typing import TYPE_CHECKING, NamedTuple
 
+from libevrpc import gil
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.table import CallHost
-from libevrpc.server.monitoring.stacks import Stack, task_stacks, thread_stacks
+from libevrpc.server.monitoring.stacks import Stack, awaiting_stack, thread_stacks
 
 if TYPE_CHECKING:
     from libevrpc.server.executors.coroutines import CoroutineRunner
@@ -16,6 +20,8 @@ LISTED_MAX = 100
 ASYNCIO_LOOP = "(asyncio loop)"
 LEFT_OUT = "left out"
 """The state of a last row, whose `method` is the number of calls beyond `LISTED_MAX`."""
+_LOOP_ANSWERS_S = 0.1
+"""An asyncio loop that takes longer is blocked, and its tasks get no stacks."""
 
 
 class RunningCall(NamedTuple):
@@ -64,6 +70,24 @@ def stacks_of(
     if runner is not None:
         stacks.update(zip(suspended, task_stacks(list(suspended.values()), runner), strict=True))
     return stacks
+
+
+def task_stacks(coroutines: Sequence[object], runner: CoroutineRunner) -> list[Stack]:
+    """Return the stacks of suspended coroutines of the server's asyncio loop."""
+    stacks: list[Stack] = [()] * len(coroutines)
+    is_read = threading.Event()
+
+    def read() -> None:
+        stacks[:] = map(awaiting_stack, coroutines)
+        is_read.set()
+
+    if gil.is_enabled() or runner.is_current():
+        read()
+    elif coroutines:
+        with contextlib.suppress(RuntimeError):  # The program has closed its loop.
+            runner.loop.call_soon_threadsafe(read, context=Context())
+            is_read.wait(_LOOP_ANSWERS_S)
+    return stacks.copy()
 
 
 def list_running(

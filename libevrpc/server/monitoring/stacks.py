@@ -5,7 +5,6 @@ Without the GIL, reading a frame that another thread may be running can crash th
 coroutines on the thread of their loop.
 """
 
-import contextlib
 import faulthandler
 import gc
 import inspect
@@ -13,23 +12,19 @@ import os
 import re
 import sys
 import threading
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextvars import Context
+from collections.abc import Collection, Iterable, Iterator
 from itertools import dropwhile
+from traceback import walk_tb
 from types import FrameType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from libevrpc import gil
 from libevrpc.system import system
 
-if TYPE_CHECKING:
-    from libevrpc.server.executors.coroutines import CoroutineRunner
-
 FRAMES_MAX = 30
 """Of one stack, the innermost ones."""
 _FRAMEWORKS = "libevrpc", "threading", "asyncio", "uvloop"
-_LOOP_ANSWERS_S = 0.1
-"""An asyncio loop that takes longer is blocked, and its tasks get no stacks."""
+_LIBRARIES = os.path.dirname(os.__file__), "site-packages", "dist-packages"
 # The format is that of Python/traceback.c, which writes at most 100 threads and 100 frames of each.
 _DUMPED_THREAD = re.compile(r"^Thread 0x(\w+).*\n((?:  .*\n)*)", re.MULTILINE)
 _DUMPED_FRAME = re.compile(r'  File "(.*)", line (\S+) in (.*)')
@@ -44,6 +39,28 @@ class _Place(NamedTuple):
     file: str
     line: object
     is_framework: bool
+
+
+class Raised(NamedTuple):
+    """The class and the stack of an exception.
+
+    Attributes:
+        place: its innermost frame that is not in an installed library, or else the innermost one.
+    """
+
+    name: str = ""
+    place: str = ""
+    stack: Stack = ()
+
+    @classmethod
+    def of(cls, error: BaseException) -> Raised:
+        """Read an exception. A group stands for its first member, which has the failing line."""
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        places = [_place_of(each)._replace(line=at) for each, at in walk_tb(error.__traceback__)]
+        outer = [each for each in places if not each.is_framework] or places
+        own = [e for e in outer if not any(library in e.file for library in _LIBRARIES)] or outer
+        return cls(type(error).__name__, "".join(map(_line_of, own[-1:])), _shown(places))
 
 
 def thread_stacks(threads: Collection[int]) -> dict[int, Stack]:
@@ -95,24 +112,6 @@ def _dumped_stacks(threads: Collection[int]) -> dict[int, Stack]:
 
 def _unescaped(escape: re.Match[str]) -> str:
     return escape[0].encode().decode("unicode_escape", "replace")
-
-
-def task_stacks(coroutines: Sequence[object], runner: CoroutineRunner) -> list[Stack]:
-    """Return the stacks of suspended coroutines of the server's asyncio loop."""
-    stacks: list[Stack] = [()] * len(coroutines)
-    is_read = threading.Event()
-
-    def read() -> None:
-        stacks[:] = map(awaiting_stack, coroutines)
-        is_read.set()
-
-    if gil.is_enabled() or runner.is_current():
-        read()
-    elif coroutines:
-        with contextlib.suppress(RuntimeError):  # The program has closed its loop.
-            runner.loop.call_soon_threadsafe(read, context=Context())
-            is_read.wait(_LOOP_ANSWERS_S)
-    return stacks.copy()
 
 
 def awaiting_stack(coroutine: object) -> Stack:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import logging
 import math
 import threading
 from dataclasses import dataclass, field
@@ -15,7 +16,7 @@ from center.monitoring.overview import TROUBLE
 from center.monitoring.trouble import Trouble
 from center.serving.reports import Reports
 from center.serving.service import CenterService
-from libevrpc import ClientController, RpcClient, RpcError, RpcServer, StatusCode
+from libevrpc import ClientController, RpcClient, RpcError, RpcServer, StatusCode, aio
 from libevrpc.clock import monotonic_s
 from libevrpc.config.center_settings import CenterSettings
 from libevrpc.gen.center_pb2 import ReportResponse, TroubleRequest
@@ -27,6 +28,8 @@ from unit_test.support.virtual.waits import wait_for_descriptor
 
 CENTER = "127.0.0.1:8899"
 SERVICES = "Carts", "Ledger", "Mailer", "Orders", "Prices", "Stock"
+BLOCKER, BYSTANDER, KEYED = ADDED = "Rooms", "Audit", "Visits"
+"""The services that only a fault adds."""
 CLIENTS = "gateway", "importer", "reports"
 STRANGER, UNKNOWN = "stranger", "nobody"
 """An identity that no access rule names, and one whose token no server or center knows."""
@@ -98,6 +101,7 @@ class Caller:
         cluster.stack.enter_context(self.client)
 
     def start(self, service, method, timeout_s=None):
+        keyed = {"user": f"user {len(self.cluster.calls) % 20}"} if service == KEYED else {}
         call = Call(self.name, service, method, timeout_s or self.timeout_s, monotonic_s())
         self.cluster.calls.append(call)
         call_reports.IMPORTED_S = self._started_s  # All programs share this process.
@@ -109,7 +113,7 @@ class Caller:
 
         controller = ClientController()
         label = f"{service}.{method}"
-        future = self.client.future(label, timeout_s=call.timeout_s, controller=controller)
+        future = self.client.future(label, timeout_s=call.timeout_s, controller=controller, **keyed)
         future.add_done_callback(note)
         return future
 
@@ -191,6 +195,53 @@ class Awaiting(Handlers):
         await asyncio.sleep(min(600, max(0, self.locked.get(method, 0) - monotonic_s())))
 
 
+@libevrpc.service(errors=[SoldOutError])
+class Blocking(Awaiting):
+    """Blocks its loop for `blocks_s` in each call, and then awaits its callee on that loop."""
+
+    blocks_s = 0
+
+    def __init__(self, cluster, service):
+        super().__init__(cluster, service)
+        self._client = aio.RpcClient(f"center://{CENTER}", token_file=cluster.token_file(BLOCKER))
+        cluster.stack.callback(lambda: asyncio.run(self._client.close()))
+
+    async def _handle(self, method):
+        self._cluster.over.wait(self.blocks_s)
+        [callee] = self._service.calls
+        call = Call(BLOCKER, callee, method, self._cluster.nested_timeout_s, monotonic_s())
+        self._cluster.calls.append(call)
+        with self._calling(callee):
+            try:
+                await self._client.call(f"{callee}.{method}", timeout_s=call.timeout_s)
+            except RpcError as error:
+                call.status = error.code.name * ("error-type" not in error.details)
+                raise
+            finally:
+                call.ended_s = monotonic_s()
+
+
+@libevrpc.service(key="user")
+class Saving:
+    """Keeps a count for each user. Its saves fail once `fails` is set."""
+
+    fails = False
+    locked = delay_s = ()
+
+    def __init__(self, cluster, service):
+        self._cluster = cluster
+        self._counts = libevrpc.PerKey(lambda key, fence: [0], self._save, save_within_s=1)
+
+    def write(self, user: str) -> None:
+        with self._counts.hold(user) as count:
+            count[0] += 1
+
+    def _save(self, key, value):
+        if self.fails:
+            self._cluster.note(self.address, "failed to save")
+            raise OSError("the disk is full")
+
+
 @dataclass
 class Traffic:
     """The calls of a plain client, which arrive at random, however long earlier ones take."""
@@ -217,6 +268,8 @@ class Cluster:
         self._silent, self._threads, self._ports = set(), [], itertools.count(9000)
         self._readers = {}
         patch.setenv("XDG_STATE_HOME", str(folder))  # Clients remember the map there.
+        # pytest would keep the handlers' tracebacks, and with them their loops' descriptors.
+        patch.setattr(logging.getLogger("libevrpc.server.calls.call"), "disabled", True)
         patch.setattr(runner, "Bus", LoneBus)
         patch.setattr(call_reports, "IMPORTED_S", 0)
         patch.setattr(system, "boottime_s", monotonic_s)
@@ -278,7 +331,7 @@ class Cluster:
         self.stack.close()
 
     def token_file(self, name, knows_all=False):
-        names = dict.fromkeys([name, *(*SERVICES, *CLIENTS, STRANGER) * knows_all])
+        names = dict.fromkeys([name, *(*SERVICES, *ADDED, *CLIENTS, STRANGER) * knows_all])
         path = self.folder / f"{name}.{len(names)}"
         path.touch(0o600)
         path.write_text("".join(f"# name: {each}\n{each * 8}\n" for each in names))
@@ -305,7 +358,8 @@ class Cluster:
         self.traffic.append(traffic := Traffic(caller, service, rate, methods))
         self.spawn(run)
 
-    def serve(self, service, address=""):
+    def serve(self, service, address="", kind=None, others=()):
+        """Start a server, which also has the async services `others`."""
         address = address or f"127.0.0.1:{next(self._ports)}"
         server = RpcServer(
             address,
@@ -313,13 +367,18 @@ class Cluster:
             workers=WORKERS,
             registry=f"center://{CENTER}",
             token_file=self.token_file(service.name, knows_all=True),
-            allow={service.name: [*SERVICES, *CLIENTS]},
+            allow={each: [*SERVICES, *ADDED, *CLIENTS] for each in (service.name, *others)},
             admins=[ADMIN],
             asyncio_reads=False,
             drain_s=25,
         )
-        self.handlers[address] = (Awaiting if service.is_async else Threaded)(self, service)
+        self.handlers[address] = (kind or (Awaiting if service.is_async else Threaded))(
+            self, service
+        )
+        for name in others:
+            server.add_object(Awaiting(self, self.services[name]), name)
         server.add_object(self.handlers[address], service.name)
+        self.handlers[address].address = address
         self._silent.discard(address)
         self.service_at[address] = service.name
         service.servers.append(self.stack.enter_context(server))
@@ -350,4 +409,4 @@ class Cluster:
             client = RpcClient(CENTER, token_file=self.token_file(reader))
             self._readers[reader] = self.stack.enter_context(client).stub(TROUBLE)
         rows = self._readers[reader].Trouble(TroubleRequest()).rows
-        return [Trouble(*(getattr(row, name) for name in Trouble._fields)) for row in rows]
+        return [Trouble(e.service, e.server, e.kind, e.text, e.page, tuple(e.facts)) for e in rows]

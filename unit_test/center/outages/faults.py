@@ -2,7 +2,20 @@
 
 from libevrpc import RpcError
 from libevrpc.clock import monotonic_s
-from unit_test.center.outages.cluster import METHODS, RENDER_S, STRANGER, UNKNOWN, WORKERS, Caller
+from unit_test.center.outages.cluster import (
+    BLOCKER,
+    BYSTANDER,
+    KEYED,
+    METHODS,
+    RENDER_S,
+    STRANGER,
+    UNKNOWN,
+    WORKERS,
+    Blocking,
+    Caller,
+    Saving,
+    Service,
+)
 
 
 def _some(cluster, items):
@@ -107,6 +120,41 @@ def missing_service(cluster, service):
     return {"Stokc"}
 
 
+def _add(cluster, name, calls=()):
+    usual_s = dict.fromkeys(METHODS, 0.002)
+    cluster.services[name] = Service(name, usual_s, True, dict.fromkeys(calls, 1), set(), 0, 0)
+    return cluster.services[name]
+
+
+def blocked_caller(cluster, service):
+    """A caller of the service blocks its loop, which it shares with an idle or a busy service."""
+    random, client = cluster.random, cluster.new_client("importer", 2)
+    _add(cluster, BYSTANDER)
+    server = cluster.serve(_add(cluster, BLOCKER, [service.name]), "", Blocking, [BYSTANDER])
+    cluster.world.advance(2)
+    cluster.send(client, BLOCKER, random.uniform(3, 7))
+    if random.random() < 0.5:
+        cluster.send(client, BYSTANDER, random.uniform(3, 7))
+    cluster.world.advance(12)
+    cluster.handlers[server.address].blocks_s = random.choice((0.15, 0.4, 3, 600))
+    return {BLOCKER}
+
+
+def failing_saves(cluster, service):
+    """One server cannot save, perhaps while a further one joins and waits for its keys."""
+    keyed = _add(cluster, KEYED)
+    servers = [cluster.serve(keyed, "", Saving) for _ in range(cluster.random.randint(1, 2))]
+    cluster.world.advance(3)
+    cluster.send(cluster.new_client("importer", 2), KEYED, 5, ("write",))
+    cluster.world.advance(6)
+    handlers = cluster.handlers[servers[0].address]
+    handlers.fails = True
+    cluster.stack.callback(setattr, handlers, "fails", False)
+    if cluster.random.random() < 0.5:
+        cluster.serve(keyed, "", Saving)
+    return {KEYED}
+
+
 def rolling_restart(cluster, service):
     def run():
         for server in list(service.servers):
@@ -135,4 +183,5 @@ FAULTS = (
     *(crash, crash_loop, freeze, lock, slowness, exception, lost_data),
     *(wrong_identity, short_timeout, spike, missing_service),
     *(rolling_restart, rolling_restart, more_traffic, nothing),
+    *(blocked_caller, failing_saves),
 )

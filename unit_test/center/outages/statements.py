@@ -1,19 +1,23 @@
 """Check each sentence of a row of trouble against the history of a drawn cluster."""
 
+import linecache
 import re
 from collections import Counter
 from math import inf
+from pathlib import Path
 
 from libevrpc.clock import monotonic_s
-from unit_test.center.outages.cluster import UNKNOWN
+from unit_test.center.outages.cluster import BLOCKER, BYSTANDER, UNKNOWN
 
+SOURCE = str(Path(__file__).with_name("cluster.py"))
 _LATE_S = 6
 """A stated age may be wrong by this, since a loss and a client's symptom take time to arrive."""
 _ATTEMPTS_MAX = 4
 """A call that a full server refuses is tried again, and the servers count each attempt."""
 _TIME = r"[\d.]+ m?s"
-_CALLS = rf"(In a queue or at a limit, )?(?:Seen by (.+?)(?: as of \d+ s ago)?: )?(\d+)(?: or more)? of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:; affected methods: ([\w, ]+))?(?:; (.+))?"  # noqa: E501
-_FIGURES = r"Calls of .+ at ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:; (\w+) took (.+?) on .+)?"
+_CALLS = rf"(In a queue or at a limit, )?(?:Seen by (.+?)(?: as of \d+ s ago)?: )?(\d+)(?: or more)? of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:; affected methods: ([\w., ]+))?(?:; (.+))?"  # noqa: E501
+_GIST = rf"(\d+) of (\d+) calls?(?: to [\w ]+?)? (?:took over ({_TIME})|(ran out of time)|failed, mostly with (\w+))(?: at \S+:(\d+))?(?:, last (\d+) s ago)?"  # noqa: E501
+_FIGURES = r"Calls of .+ at ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:; \w+\.(\w+) took (.+?) on .+)?"
 _CHANGE = r"(\S+(?: \(client\))?) (started|stopped|was lost) (\d+) s ago"
 
 
@@ -25,8 +29,8 @@ def _seconds(text):
 def contradictions(cluster, fault_s, row):
     """Return the parts of a row that the history contradicts, or that no check here knows."""
     judge = _Judge(cluster, fault_s, row)
-    sentences = re.split(r"(?<=\.) (?=[A-Z\d])", row.text)
-    false = [each for each in sentences if not judge.holds(each.removesuffix("."))]
+    false = [each for each in row.facts if not judge.holds(each.removesuffix("."))]
+    false += [] if judge.headline_holds() else [row.text]
     false += [] if judge.kind_holds() else [row.kind]
     return [(round(monotonic_s() - fault_s), each, row) for each in false]
 
@@ -34,16 +38,49 @@ def contradictions(cluster, fault_s, row):
 class _Judge:
     def __init__(self, cluster, fault_s, row):
         self.cluster, self.fault_s, self.row, self.now_s = cluster, fault_s, row, monotonic_s()
-        called = re.match(r"It calls (\w+)\.", row.text)
+        called = re.match(r"It calls (\w+)\.", " ".join(row.facts))
+        self.calls_centers = "It calls the centers." in row.facts
         self.service = called[1] if called else row.service
         self.calls = [each for each in cluster.calls if each.service == self.service]
-        self.addresses = {at for at, name in cluster.service_at.items() if name == self.service}
+        host = BLOCKER if self.service == BYSTANDER else self.service
+        self.addresses = {at for at, name in cluster.service_at.items() if name == host}
         self.losses = Counter(
             who for _, who, what in cluster.events if what == "was lost" and who in self.addresses
         )
 
+    def headline_holds(self):
+        row = self.row
+        start = rf"{re.escape(row.service)}(?: at {row.server})? (?:is|has) (?:a )?{row.kind}"
+        found = re.fullmatch(rf"{start}(?: a server)?: (.)(.+)\.", row.text)
+        return len(row.text) <= 120 and found and self.holds(found[1].upper() + found[2])
+
+    def gist_holds(self, count, total, over, expired, error, line, last):
+        if self.calls_centers:
+            return error == "UNAUTHENTICATED"
+        raised = any(name == error for _, name in self.cluster.raised)
+        statuses = {each.status for each in self.cluster.calls}
+        return (
+            0 < int(count) <= int(total) <= _ATTEMPTS_MAX * len(self.cluster.calls)
+            and (not over or self.some_took(over))
+            and (not expired or "DEADLINE_EXCEEDED" in statuses)
+            and (not error or raised or error in statuses or self.is_refusing())
+            and (not raised or not line or "raise" in linecache.getline(SOURCE, int(line)))
+            and (not last or int(last) <= self.now_s - self.fault_s)
+        )
+
+    def is_blocked(self, *_):
+        names = BLOCKER, BYSTANDER
+        blocks = any(getattr(each, "blocks_s", 0) for each in self.cluster.handlers.values())
+        return blocks and self.row.service in names
+
+    def saves_failed(self, count=1):
+        failures = [e for e in self.cluster.events if e[1:] == (self.row.server, "failed to save")]
+        return 0 < int(count) <= len(failures)
+
     def kind_holds(self):
         kind = self.row.kind
+        if kind == "failing saves":
+            return self.saves_failed()
         if kind in ("down", "lost", "restarting"):
             least = {"down": len(self.addresses), "lost": 1, "restarting": 2}[kind]
             return self.losses.total() >= least
@@ -51,7 +88,9 @@ class _Judge:
             before, after = self.rate(0, self.fault_s), self.rate(self.fault_s, self.now_s)
             return bool(self.losses) or after > 1.2 * before
         if kind == "stuck":
-            return self.is_held()
+            return self.is_held() or self.is_blocked()
+        if kind == "blocked":
+            return self.is_blocked()
         if kind == "short timeout":
             usual = [e.ended_s - e.began_s for e in self.calls if e.ended_s < self.fault_s]
             own = [e.timeout_s for e in self.calls if e.caller == self.row.service]
@@ -82,6 +121,18 @@ class _Judge:
                 _CALLS,
                 self.calls_hold,
             ),
+            (_GIST, self.gist_holds),
+            (
+                rf"Its asyncio loop was blocked for {_TIME}(?: at \S+| by {BLOCKER}\.\w+)?",
+                self.is_blocked,
+            ),
+            (r"The loop is blocked in .*Blocking\._handle.*", self.is_blocked),
+            (
+                r"(\w+) is raised in Handlers\._begin .+",
+                lambda name: (self.service, name) in self.cluster.raised,
+            ),
+            (r"It has had (\d+) failed saves? in the last minute", self.saves_failed),
+            (r"It has not handed over \d+ slots? for (\d+) s", self.start_holds),
             (r"It calls \w+", lambda: self.row.service in callers),
             (r"Their commonest caller is (\S+)", lambda name: self.came_from(name, callers)),
             (r"Also seen by (.+)", lambda names: self.are_some(names, callers)),
@@ -100,7 +151,7 @@ class _Judge:
             (r"Its servers have crashed or no longer report", lambda: bool(self.losses)),
             (r"(\d+) servers? (?:is|are) up(?:, with (.+) again)?", self.are_up),
             (r"No server of this cluster offers it", lambda: not self.addresses),
-            (r"Its requests to the centers fail", self.is_unknown_client),
+            (r"It calls the centers", self.is_unknown_client),
         ):
             if found := re.fullmatch(pattern, sentence):
                 return check(*found.groups())
@@ -114,7 +165,7 @@ class _Judge:
         return all(each in known or each.endswith(" more") for each in re.split(", | and ", listed))
 
     def calls_hold(self, queue, caller, count, total, over, status, error, timeout, methods, where):
-        if self.row.text.startswith("Its requests to the centers fail"):
+        if self.calls_centers:
             return status == "UNAUTHENTICATED"
         called = re.match(r"they go to (\w+)", where or "")
         calls = [e for e in self.cluster.calls if e.service == called[1]] if called else self.calls
@@ -136,7 +187,7 @@ class _Judge:
                 or (self.service, error) in self.cluster.raised
             )
             and (not timeout or _seconds(timeout) <= 1.06 * max(e.timeout_s for e in bad) + 0.001)
-            and (not methods or self.are_some(methods, {each.method for each in bad}))
+            and (not methods or self.are_some(methods, {f"{e.service}.{e.method}" for e in bad}))
             and {*re.findall(r"127[\d.:]+", where or "")} <= self.addresses
         )
 
@@ -145,7 +196,7 @@ class _Judge:
 
     def figures_hold(self, now, before, method, mean):
         """A rate is that of some servers or callers in some seconds, so only its bound is known."""
-        if self.row.text.startswith("Its requests to the centers fail"):
+        if self.calls_centers:
             return True
         longest_s = max((self.took_s(e) for e in self.calls if e.method == method), default=0)
         if mean and _seconds(mean) > 1.1 * longest_s + 0.001 and not self.is_held():
@@ -157,7 +208,7 @@ class _Judge:
 
     def is_held(self):
         handlers = [self.cluster.handlers[each] for each in self.addresses]
-        return any(each.locked or each.delay_s for each in handlers)
+        return any(each.locked or each.delay_s for each in handlers) or self.is_blocked()
 
     def is_refusing(self):
         return any(each.status == "RESOURCE_EXHAUSTED" for each in self.calls)

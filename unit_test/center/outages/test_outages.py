@@ -14,7 +14,7 @@ import pytest
 from center.monitoring.client_digests import ClientDigestStore
 from libevrpc.cli.main import main
 from unit_test.center.outages import faults
-from unit_test.center.outages.cluster import ADMIN, CENTER, STRANGER, Cluster
+from unit_test.center.outages.cluster import ADMIN, BYSTANDER, CENTER, STRANGER, Cluster
 from unit_test.center.outages.statements import contradictions
 
 pytestmark = [pytest.mark.virtual, pytest.mark.slow]
@@ -54,15 +54,21 @@ def test_the_guilty_one_comes_first(world, cluster, seed, record_property):
     for _ in range(draw.randint(5, 10)):
         world.advance(LOOK_S)
         assert cluster.trouble() == [], "a row before the fault"
-    began_s, guilty, false = world.now_s, fault(cluster, service), []
+    guilty = fault(cluster, service)
+    began_s, false, named = world.now_s, [], set()
     for _ in range(LIMIT_S // LOOK_S):
         world.advance(LOOK_S)
         rows = cluster.trouble()
         assert guilty or rows == [], "a row in a healthy cluster"
+        named |= {row.service for row in rows}
+        assert BYSTANDER not in [row.service for row in rows[:1]] or len(rows) == 1, rows
         false += [each for row in rows for each in contradictions(cluster, began_s, row)]
     is_grave = worst_share(cluster, began_s) >= 0.1
     story = f"{fault.__name__} of {guilty} in {cluster.services}"
     record_property("outcome", json.dumps([fault.__name__, sorted(guilty), is_grave, rows, false]))
+    if fault in (faults.blocked_caller, faults.failing_saves):  # Their calls need not fail.
+        assert {rows[0].service, *named} - {BYSTANDER} == guilty, story
+        assert rows[0].service in guilty, story
     assert not is_grave or (rows and rows[0].service in guilty), story
     assert false == [], story
 
@@ -89,8 +95,8 @@ def test_the_status_lists_lost_and_stuck_servers_and_can_fail_on_them(world, clu
     assert re.search(f"{stuck} +STUCK", shown)
     values = json.loads(status(capsys, cluster, "--json")[1])
     assert (values["stuck"], [each["address"] for each in values["lost"]]) == ([stuck], [lost])
-    assert "_wait_for_lock" in cluster.trouble()[0].text
-    assert "_wait_for_lock" not in cluster.trouble(STRANGER)[0].text
+    assert "_wait_for_lock" in str(cluster.trouble()[0])
+    assert "_wait_for_lock" not in str(cluster.trouble(STRANGER)[0])
 
 
 @pytest.mark.parametrize("seed", [4])
@@ -111,4 +117,4 @@ def test_a_short_job_reports_when_it_closes_its_client(world, cluster):
         assert job.start("Stokc", "read").exception()
     assert cluster.trouble() == []
     job.client.close()
-    assert "Seen by importer (client): 3 of 3 calls failed" in cluster.trouble()[0].text
+    assert "Seen by importer (client): 3 of 3 calls failed" in str(cluster.trouble()[0].facts)

@@ -64,7 +64,9 @@ def slots_of(service):
 
 def trouble_in(fleet):
     rows = read(center_of(fleet), "/cluster")["trouble"]
-    return [(each["server"], each["kind"], each["text"]) for each in rows]
+    return [
+        (each["server"], each["kind"], " ".join((each["text"], *each["facts"]))) for each in rows
+    ]
 
 
 @pytest.mark.slow
@@ -174,7 +176,8 @@ def test_a_slot_that_stays_unserved_is_trouble(fleet, store, pool, monkeypatch):
 
     assert trouble() == []
     one.server.drain()
-    row = SERVICE, one.address, "unserved keys", "It has not handed over 1 slot"
+    text = f"{SERVICE} at {one.address} has unserved keys: it has not handed over 1 slot"
+    row = SERVICE, one.address, "unserved keys", text
     wait_until(lambda: trouble() == [row], what=trouble)
     waiting = pool.submit(fleet.client(other.address).proxy(Counter).add, one.entered[0])
     wait_until(lambda: one.server.statistics().in_flight == 2)  # It waits at the holder.
@@ -225,7 +228,7 @@ def test_failing_saves_are_trouble_at_the_server_that_has_them(fleet, store, mon
     finally:
         store.before_save = bool
     assert server == old.address
-    assert re.fullmatch(r"It has had [1-9].* and 0 abandoned .* It has not handed over .*", text)
+    assert re.fullmatch(r".*: it has had \d+ failed saves? in .* It has not handed over .*", text)
     monkeypatch.setattr("libevrpc.server.keys.service.RECENT_S", 0.1)
     wait_until(lambda: not trouble_in(fleet))
 
@@ -237,10 +240,12 @@ def test_abandoned_values_and_failing_timers_are_trouble(fleet, store, monkeypat
     slots = slots_of(one)
     slots.timers = KeyFigures(pending_timers=1, late_timers=1, timer_trouble="A timer fails.")
     slots.counts[KeyCount.KEYS_ABANDONED] += 2
-    text = "It has had 0 failed saves and 2 abandoned values in the last minute. A timer fails."
+    start = f"{SERVICE} at {one.address} has failing"
+    text = f"{start} saves: it has had 2 abandoned values in the last minute. A timer fails."
     wait_until(lambda: trouble_in(fleet) == [(one.address, "failing saves", text)])
     monkeypatch.setattr("libevrpc.server.keys.service.RECENT_S", 0.1)
-    wait_until(lambda: trouble_in(fleet) == [(one.address, "failing timers", "A timer fails.")])
+    text = f"{start} timers: a timer fails."
+    wait_until(lambda: trouble_in(fleet) == [(one.address, "failing timers", text)])
     slots.timers = KeyFigures(pending_timers=1)
     wait_until(lambda: not trouble_in(fleet))
 

@@ -27,7 +27,7 @@ from libevrpc.cluster.mapcache import (
 from libevrpc.config.client_settings import ClientSettings
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.gen import center_pb2
-from libevrpc.net.eventloop import on_any_loop
+from libevrpc.net.eventloop import on_any_loop, running_asyncio_loop
 from libevrpc.observe.oneline import one_line
 from libevrpc.registry.backends.center.call_reports import CallReports
 from libevrpc.registry.backends.center.link import AuthErrorText
@@ -102,6 +102,7 @@ class CenterResolver(CenterThread):
 
     def on_calls(self) -> None:
         """See `ReportingResolver`."""
+        self._reports.loop = running_asyncio_loop() or self._reports.loop
         if not self._is_check_posted:
             self._is_check_posted = True
             self.post(lambda: self._reports.plan_check(monotonic_s()))

@@ -3,12 +3,16 @@
 import os
 import sys
 from math import inf
+from typing import TYPE_CHECKING
 
 from libevrpc.call.nested import Dependencies
 from libevrpc.clock import IMPORTED_S
 from libevrpc.cluster.findings import CLIENT_DIGEST_BYTES_MAX, FAILURES_MIN
 from libevrpc.registry.backends.center.digest import Counts, Digester, encode
 from libevrpc.registry.backends.center.symptoms import wire_text
+
+if TYPE_CHECKING:
+    import asyncio
 
 CHECK_S = 2.0
 """How often the counts are read while calls are made, or while they have a symptom."""
@@ -22,12 +26,14 @@ class CallReports:
 
     Attributes:
         calls: counts them. Any thread.
+        loop: the last asyncio loop on which calls were seen. Any thread.
         check_s: when to call `check`.
     """
 
     def __init__(self, now_s: float) -> None:
         self.calls = Dependencies()
         self.check_s = inf
+        self.loop: asyncio.AbstractEventLoop | None = None
         self._digester = Digester(now_s)
         self._made_s = self._sent_s = now_s
         self._started_s = IMPORTED_S
@@ -58,6 +64,8 @@ class CallReports:
     def report(self, now_s: float, is_last: bool = False) -> bytes:
         """Return the encoded `Digest` for a request; it is empty without recent calls."""
         self._sent_calls = self._count_calls()
+        if is_last and self._digester.stalls is None:  # There is no time left to measure them.
+            self.loop = None
         self._update(now_s + _SPAN_MIN_S * is_last)  # The last one cannot wait for a new span.
         self._sent_s, self._sent_symptoms = now_s, self._symptoms
         return self._encoded
@@ -67,7 +75,7 @@ class CallReports:
             return
         counts = Counts(now_s)
         counts.add_calls("client", self.calls)
-        digest = self._digester.digest(counts)
+        digest = self._digester.digest(counts, lambda _: self.loop)
         digest.program, digest.uptime_s = wire_text(_program_name()), now_s - self._started_s
         self._made_s = now_s
         self._symptoms = {(each.target, each.cause) for each in digest.findings}

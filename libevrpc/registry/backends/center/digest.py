@@ -5,16 +5,20 @@ page or a status, so thousands of them cost it no more than the bytes.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import zip_longest
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.nested import OTHERS, Dependencies
 from libevrpc.cluster.findings import SLOW_S, USUAL_CALLS_MIN, Kind
 from libevrpc.cluster.usage import RECENT_S, RecentCalls
 from libevrpc.gen.center_pb2 import Digest, Finding, MethodSpeed
+from libevrpc.net.stalls import Stalls
 from libevrpc.observe.failure_counts import Cause, Failure
 from libevrpc.registry.backends.center.symptoms import Flow, Reading, Step, bounds_s, wire_text
+
+if TYPE_CHECKING:
+    import asyncio
 
 STEP_S = 5.0
 """Old calls leave the last minute in steps of this length."""
@@ -24,11 +28,15 @@ _SPEED_CALLS_MIN = 3
 """Clients avoid a slow server, so few calls show that it is."""
 _MEDIAN_CALLS_MIN = 8
 """Of fewer calls, half can be slow by chance, so three quarters must be."""
+_STALLS_MIN_S, _STALLS_MAX_S = 0.5, 10.0
+"""The shortest and the longest time before the last late call in which stalls are counted."""
 _REFUSALS = Cause.REFUSED, Cause.MISFIT, Cause.MISTAKE
 _KINDS = {Cause.DEADLINE: Kind.SLOW, Cause.SLOW: Kind.SLOW, Cause.NESTED: Kind.NESTED}
 
 Pair = tuple[str, str]
 """The calling service, which is empty in the view of a server, and the called one."""
+type LoopOf = Callable[[Finding], asyncio.AbstractEventLoop | None]
+"""Returns the asyncio loop on which the calls of a finding run, if any."""
 
 
 class Counts(defaultdict[Pair, Step]):
@@ -54,14 +62,19 @@ class Counts(defaultdict[Pair, Step]):
 
 
 class Digester:
-    """Makes the digests of a process whose counts are zero at `now_s`. One thread at a time."""
+    """Makes the digests of a process whose counts are zero at `now_s`. One thread at a time.
+
+    Attributes:
+        stalls: of the last asyncio loop that has had late calls.
+    """
 
     def __init__(self, now_s: float) -> None:
+        self.stalls: Stalls | None = None
         self._started_s = self._last_s = now_s
         self._steps_s = deque([now_s])
         self._flows: dict[Pair, Flow] = {}
 
-    def digest(self, counts: Counts) -> Digest:
+    def digest(self, counts: Counts, loop_of: LoopOf = lambda _: None) -> Digest:
         """Return the digest of the last minute."""
         now_s, steps_s = counts.at_s, self._steps_s
         while len(steps_s) > 1 and now_s - steps_s[1] >= RECENT_S:
@@ -78,10 +91,39 @@ class Digester:
             _add_flow(digest, pair, flow)
             speeds += () if pair[0] else _speeds(pair[1], flow.recent[0], flow.recent[-1])
         self._last_s = now_s
+        for finding in digest.minor:
+            self._add_stalls(finding, loop_of, now_s)
+        for finding in digest.findings[:]:
+            if not self._add_stalls(finding, loop_of, now_s) and finding.target:
+                digest.minor.append(finding)
+                digest.findings.remove(finding)
         for each in sorted(speeds, key=lambda each: -each.calls):
             (digest.slow if each.most_above_s >= SLOW_S else digest.quick).append(each)
         digest.dependencies.sort(key=lambda each: (-each.errors, -each.calls))
         return digest
+
+    def _add_stalls(self, finding: Finding, loop_of: LoopOf, now_s: float) -> bool:
+        """Note if the own loop has held up late calls; return False while that is not known.
+
+        Replies and deadlines wait for a blocked loop too, so a quick callee then seems slow.
+        """
+        late_s = finding.over_s or finding.timeout_s
+        if not late_s or (loop := loop_of(finding)) is None:
+            return True
+        if self.stalls is None or self.stalls.loop is not loop:
+            self.stalls = Stalls(loop)
+        self.stalls.watch()
+        watched_s = min(now_s - self.stalls.watched_from_s, _STALLS_MAX_S)
+        last_s = now_s - finding.quiet_s
+        lengths_s = self.stalls.between(last_s - _STALLS_MAX_S, last_s + _STALLS_MIN_S)
+        longest_s = max(lengths_s, default=0.0)
+        # A call needs two turns of its loop, and those that arrive during a stall share one.
+        if 2 * longest_s >= late_s and 4 * sum(lengths_s) >= finding.share * watched_s:
+            finding.blocked_s = longest_s
+            if finding.kind == Kind.NESTED:
+                finding.kind, finding.cause, finding.deeper = Kind.SLOW, Cause.DEADLINE, ""
+            return True
+        return watched_s >= _STALLS_MIN_S and not self.stalls.is_blocked
 
     def served_calls(self) -> dict[str, RecentCalls]:
         """Return the calls that a server has served in the span of the last digest, by service."""

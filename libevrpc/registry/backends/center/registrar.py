@@ -50,6 +50,7 @@ class CenterRegistrar(CenterThread):
     def __init__(self, target: Target, settings: ServerSettings) -> None:
         super().__init__("libevrpc-report", settings)
         self._centers = addresses_of(target)
+        self.center = self._centers[0]  # the one that has got the latest report
         self._settings = settings
         self._session = secrets.token_hex(8)
         self._announcement: Announcement | None = None
@@ -169,6 +170,7 @@ class CenterRegistrar(CenterThread):
                     request = center_pb2.PlacesRequest(address=address)
                     self._ask(number, center, "Places", request, center_pb2.PlacesResponse)
                 case SendReport(number, center):
+                    self.center = center
                     self._send_report(center, self._taker(number))
                 case SendGoodbye(number, center):
                     goodbye = center_pb2.GoodbyeRequest(address=address, session=self._session)
@@ -239,7 +241,7 @@ class CenterRegistrar(CenterThread):
         assert self._reporter is not None
         announced, load = self._announcement, self._sample()
         services = announced.services if announced.ready else ()
-        tags = tags_with_limit(announced.tags, announced.limit)
+        tags = tags_with_limit(announced.tags, announced.limit) + announced.key_tags
         if self._owners is not None:
             services, claims = self._owners.announced(services, self._room_beside(tags))
             tags += claims

@@ -313,7 +313,7 @@ class Flow:
             sums = list(accumulate(failures[each] for each in alike))
             usual = alike[bisect_left(sums, sums[-1] / 2)]
         finding.detail, finding.deeper = wire_text(usual.detail), wire_text(usual.deeper)
-        finding.timeout_s = usual.timeout_s
+        finding.timeout_s, finding.place = usual.timeout_s, wire_text(usual.place)
         return methods[0]
 
 

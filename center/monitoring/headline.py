@@ -1,0 +1,80 @@
+"""The one sentence with which a row of trouble begins, and the row's HTML."""
+
+from collections.abc import Mapping, Sequence
+from html import escape
+from typing import Any
+
+from center.monitoring.facts import Seen, ago, commonest
+from libevrpc.cluster.findings import QUIET_S, Kind, duration, what_happened
+from libevrpc.observe.oneline import one_line, visible
+
+CHARS_MAX = 120
+_PREDICATES: Mapping[str, str] = {
+    Kind.SAVES: "has failing saves",
+    Kind.UNSERVED: "has unserved keys",
+    Kind.TIMERS: "has failing timers",
+    Kind.SHORT_TIMEOUT: "has a short timeout",
+    Kind.SUDDEN_ERRORS: "has sudden errors",
+    Kind.LOST: "has lost a server",
+    Kind.DEPENDENCY: "is a failing dependency",
+}
+
+
+def headline(name: str, server: str, kind: str, gist: str) -> tuple[str, bool]:
+    """Return the sentence, and whether it has room for the clause `gist`. Long names cost that."""
+    predicate = _PREDICATES.get(kind, f"is {kind}")
+    for subject in (f"{name} at {server}" if server and server not in gist else name, name):
+        if len(sentence := visible(f"{subject} {predicate}: {gist}.")) <= CHARS_MAX and gist:
+            return sentence, True
+    name, room = visible(name), CHARS_MAX - len(f" {predicate}.")
+    return f"{name if len(name) <= room else f'...{name[3 - room :]}'} {predicate}.", False
+
+
+def clause_of(sentence: str) -> str:
+    """Return a sentence as it continues another one."""
+    return sentence[:1].lower() + sentence[1:].removesuffix(".")
+
+
+def gist_of(own: Sequence[Seen], callers: Sequence[Seen], is_caller: bool, place: str) -> str:
+    """Return the clause that says most about some findings.
+
+    Args:
+        own, callers: those of the called service's servers, and those of its callers.
+        is_caller: the sentence is about the caller.
+        place: the frame in which the handlers fail or wait; empty if it is unknown or hidden.
+    """
+    at = f" at {place.partition(')')[0].rpartition('(')[2]}" * bool(place)
+    seen = (callers or own) if is_caller else (own or callers)
+    if blocked_s := max((each.finding.blocked_s for each in seen), default=0.0):
+        other = next((e.finding.deeper for e in own if e.finding.blocked_s), "")
+        by = f" by {other}" if other else at
+        return f"its asyncio loop was blocked for {duration(blocked_s)}{by}"
+    if told := next((each.finding.text for each in seen if not each.finding.cause), ""):
+        return clause_of(told)
+    if not (findings := commonest([each.finding for each in seen])):
+        return ""
+    count, calls = sum(e.count for e in findings[0]), sum(e.calls for e in findings[0])
+    usual = max(findings[0], key=lambda each: each.count)
+    usual = min(findings[0], key=lambda each: each.over_s) if usual.over_s else usual
+    target = f" to {seen[0].service or 'the centers'}" * is_caller
+    quiet_s = min(each.finding.quiet_s for each in seen)
+    last = f", last {ago(quiet_s)}" * (quiet_s >= QUIET_S)
+    return f"{what_happened(usual, count, calls, target, is_short=True)}{at}{last}"
+
+
+def row_html(links: Mapping[str, str], row: Sequence[Any]) -> str:
+    """Return a row with its facts folded; `links` has the URLs of its service and its page."""
+    service, _, kind, text, page, facts = row
+    lines = [escape(one_line(each)) for each in facts]
+    if service in links:
+        lines.append(
+            f'<a href="{escape(links[service])}">The page of {escape(visible(service))}</a>'
+        )
+    label = "Stack" if "#" in page else "Calls"  # Only a reader who may see one gets its anchor.
+    link = f'<a href="{escape(links[page])}">{label}</a>'
+    link *= not page.startswith(("service?", "cluster"))
+    return (
+        f'<li class="alarm" data-key="{escape(visible(f"{service} {kind}"))}">'
+        f"<details><summary>{escape(text)}</summary>"
+        f"<ul>{''.join(f'<li>{each}' for each in lines)}</ul></details>{link}"
+    )
