@@ -136,12 +136,12 @@ def _address_attributes(prefix: str, address: str) -> dict[str, str | int]:
 
 
 def _target_attributes(target: Target, service: str) -> dict[str, str | int]:
-    """Return the name of a client's group of servers: one host, or else the whole target."""
+    """Return the name of a client's group of servers: one host, or else the target."""
     if target.scheme == DIRECT and not target.endpoints:  # A test's client may have no target.
         return {}
     if target.scheme in (DIRECT, "dns"):
         return _address_attributes("server", target.endpoints[0].address)
-    return {"server.address": target.naming(service)}
+    return {"server.address": target.naming(service).partition("?")[0]}  # Options name files.
 
 
 def _error_type(error: BaseException) -> str:

@@ -11,6 +11,7 @@ from center.core.members import SERVERS_MAX
 from center.monitoring.client_digests import Claim, ClientDigestStore, client_name, newest_of
 from center.monitoring.pacing import paced
 from center.monitoring.recent import Recent
+from center.monitoring.rows import SILENT, UP
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.findings import DIGEST_BYTES_MAX
 from libevrpc.cluster.slot_loads import SlotLoads
@@ -169,9 +170,11 @@ class Figures:
         return {center: each.answer.refusals for center, each in self._of_others.items()}
 
     def add_to(self, status: StatusResponse) -> None:
-        """Give the servers of `status` their newest loads, and their other figures."""
+        """Give the servers of `status` their newest figures, or the state SILENT."""
         for server in status.servers:
             if (found := self.of(server.address)) is None:
+                if server.state == UP and self.silence_s(server.address):
+                    server.state = SILENT
                 continue
             server.load = min(1.0, found.load)
             if found.memory_bytes:  # `libevrpc register` cannot measure another program

@@ -1,29 +1,33 @@
 """The one sentence with which a row of trouble begins, and the row's HTML."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from html import escape
 from typing import Any
 
 from center.monitoring.facts import Seen, ago, commonest
 from libevrpc.cluster.findings import QUIET_S, Kind, duration, what_happened
-from libevrpc.observe.oneline import one_line, visible
+from libevrpc.observe.oneline import counted, one_line, visible
 
 CHARS_MAX = 120
+_PAST_S = 5.0
+"""Like `QUIET_S`, for servers. They report more often than clients."""
 _PREDICATES: Mapping[str, str] = {
     Kind.SAVES: "has failing saves",
     Kind.UNSERVED: "has unserved keys",
     Kind.TIMERS: "has failing timers",
     Kind.SHORT_TIMEOUT: "has a short timeout",
     Kind.SUDDEN_ERRORS: "has sudden errors",
-    Kind.LOST: "has lost a server",
     Kind.DEPENDENCY: "is a failing dependency",
 }
 
 
-def headline(name: str, server: str, kind: str, gist: str) -> tuple[str, bool]:
+def headline(name: str, servers: Collection[str], kind: str, gist: str) -> tuple[str, bool]:
     """Return the sentence, and whether it has room for the clause `gist`. Long names cost that."""
     predicate = _PREDICATES.get(kind, f"is {kind}")
-    for subject in (f"{name} at {server}" if server and server not in gist else name, name):
+    if kind == Kind.LOST:
+        predicate = f"has lost {counted(len(servers), 'server')}"
+    server = min(servers) if len(servers) == 1 else ""
+    for subject in (f"{name} at {server}" if server not in gist else name, name):
         if len(sentence := visible(f"{subject} {predicate}: {gist}.")) <= CHARS_MAX and gist:
             return sentence, True
     name, room = visible(name), CHARS_MAX - len(f" {predicate}.")
@@ -45,10 +49,13 @@ def gist_of(own: Sequence[Seen], callers: Sequence[Seen], is_caller: bool, place
     """
     at = f" at {place.partition(')')[0].rpartition('(')[2]}" * bool(place)
     seen = (callers or own) if is_caller else (own or callers)
+    quiet_s = min((each.finding.quiet_s for each in seen), default=0.0)
+    is_past = quiet_s >= (_PAST_S if any(each.address for each in seen) else QUIET_S)
+    last = f", last {ago(quiet_s)}" * is_past
     if blocked_s := max((each.finding.blocked_s for each in seen), default=0.0):
         other = next((e.finding.deeper for e in own if e.finding.blocked_s), "")
         by = f" by {other}" if other else at
-        return f"its asyncio loop was blocked for {duration(blocked_s)}{by}"
+        return f"its asyncio loop was blocked for {duration(blocked_s)}{by}{last}"
     if told := next((each.finding.text for each in seen if not each.finding.cause), ""):
         return clause_of(told)
     if not (findings := commonest([each.finding for each in seen])):
@@ -57,8 +64,6 @@ def gist_of(own: Sequence[Seen], callers: Sequence[Seen], is_caller: bool, place
     usual = max(findings[0], key=lambda each: each.count)
     usual = min(findings[0], key=lambda each: each.over_s) if usual.over_s else usual
     target = f" to {seen[0].service or 'the centers'}" * is_caller
-    quiet_s = min(each.finding.quiet_s for each in seen)
-    last = f", last {ago(quiet_s)}" * (quiet_s >= QUIET_S)
     return f"{what_happened(usual, count, calls, target, is_short=True)}{at}{last}"
 
 
@@ -72,7 +77,7 @@ def row_html(links: Mapping[str, str], row: Sequence[Any]) -> str:
         )
     label = "Stack" if "#" in page else "Calls"  # Only a reader who may see one gets its anchor.
     link = f'<a href="{escape(links[page])}">{label}</a>'
-    link *= not page.startswith(("service?", "cluster"))
+    link *= page != "cluster" and not page.startswith("service?")
     return (
         f'<li class="alarm" data-key="{escape(visible(f"{service} {kind}"))}">'
         f"<details><summary>{escape(text)}</summary>"

@@ -13,9 +13,15 @@ from center.monitoring.departures import End
 from center.monitoring.moves import moved_share
 from center.monitoring.pacing import paced
 from center.monitoring.rows import LEFT, LOST, STOPPED, RowChange, changed_rows
-from libevrpc.balancing.tags import NOT_READY, share_of, withheld_services, without_ownership
+from libevrpc.balancing.tags import (
+    NOT_READY,
+    has_ownership,
+    share_of,
+    withheld_services,
+    without_ownership,
+)
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.clustermap import ServerEntry
+from libevrpc.cluster.clustermap import ServerEntry, ServerState
 from libevrpc.net.serial_thread import SerialThread
 
 KEPT = 100
@@ -24,6 +30,11 @@ NAMED_MAX = 5
 SERVERS_AT_ONCE_MAX, DELAY_S = 500, 0.25
 """A larger map is compared this much later, so that its clients have it first."""
 _BALANCING = ("balancing: slow start, load or a new weight",)
+_STATES = {
+    ServerState.UP: "is up again",
+    ServerState.DRAINING: "is draining",
+    ServerState.SUSPECT: "is suspect: it has crashed or no longer reports",
+}
 _ENDS = {LEFT: "left", STOPPED: "stopped", LOST: "was lost"}
 
 
@@ -107,9 +118,11 @@ def _reasons(
         if was is None:
             yield f"{each.address} joined"
         elif was.state is not each.state:
-            yield f"{each.address} is {each.state.name.lower()}"
+            yield f"{each.address} {_STATES[each.state]}"
         elif bool(withheld_services(was.tags)) != bool(withheld_services(each.tags)):
-            yield f"{each.address} is {'not ready' if withheld_services(each.tags) else 'ready'}"
+            # A server with keys withholds its services at its stop too, until it has handed over.
+            why = "stops or is not ready" if has_ownership(each.tags) else "is not ready"
+            yield f"{each.address} {why if withheld_services(each.tags) else 'is ready'}"
         elif share_of(was.tags) != share_of(each.tags):
             yield f"{each.address} has a share of {share_of(each.tags) * 100:g}%"
         elif _announced(was) != _announced(each):  # else it only takes part in a hand-over

@@ -34,6 +34,7 @@ from center.serving.served_snapshot import ServedSnapshot
 from libevrpc.balancing.tags import FIXED_WEIGHT, own_tags, share_of
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ServerEntry, ServerState, tags_and_limit
+from libevrpc.cluster.findings import Kind
 from libevrpc.cluster.ownership import KeyOwner, owners_of
 from libevrpc.cluster.usage import RecentCalls
 from libevrpc.net.addresses import UNIX_PREFIX
@@ -51,7 +52,9 @@ _CHARTS = (
     " mistakes. Faults, of the last minute, do not."
 )
 _CLIENTS_HERE = '"Clients here" counts those that watch this service through this center.'
-_DEPARTED = "STOPPED: it left on purpose. LOST: it crashed, or no longer reports."
+_DEPARTED = (
+    "STOPPED: it has deregistered, as a graceful stop does. LOST: it crashed, or no longer reports."
+)
 _DECLARED = "Which server owns this key, in the services that declare one?"
 _LATEST = f"The latest {KEPT} at most."
 _RECENT_COLUMNS = (
@@ -206,7 +209,7 @@ class ClusterView:
         return Report(f"Cluster, seen by center {status.id}", facts, tables)
 
     def _trouble_table(self, trouble: Sequence[Trouble]) -> Table:
-        note = "The causes come first." if trouble else "None in the last minute."
+        note = "The causes come first." if trouble else "None at present."
         if count := self._survey.without_digest:
             note += (
                 f" Servers that send no findings, as those of `libevrpc register`: {count}."
@@ -282,7 +285,10 @@ class ClusterView:
 
     def _page_of(self, entry: ServerEntry, name: str) -> str:
         """Return the URL of a server's page; empty for a Unix socket, or if it would not answer."""
-        is_mute = "/" in entry.address or self._survey.state_of(entry) in (SILENT, SUSPECT)
+        state = self._survey.state_of(entry)
+        is_mute = "/" in entry.address or state in (SILENT, SUSPECT)
+        if state == NOT_READY and (digest := digest_in(self._overview.figures.of(entry.address))):
+            is_mute |= any(each.kind == Kind.DOWN for each in digest.findings)  # It cannot start.
         return "" if is_mute else self._overview.link(f"//{entry.address}/{name}")
 
     def _load_and_weight(self, entry: ServerEntry) -> tuple[float, float | None]:

@@ -23,6 +23,7 @@ from center.monitoring.departures import Departed, Departures, End
 from center.monitoring.exchange import ASK_S, Exchange
 from center.monitoring.figures import (
     EXCHANGE_S,
+    SPAN_MIN_S,
     Figures,
     decode_digest,
     digest_in,
@@ -152,6 +153,8 @@ class Survey:
             summaries.append(summary)
         rates = rates_in(report, len(entry.services))
         digest = digest_in(report)
+        if report and report.memory_bytes and not (digest or report.span_s):  # It has just started.
+            digest = center_pb2.Digest(span_s=SPAN_MIN_S, uptime_s=SPAN_MIN_S)
         for summary, calls, errors in zip(summaries, rates[0::2], rates[1::2], strict=False):
             summary.calls += calls
             summary.errors += errors

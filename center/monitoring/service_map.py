@@ -72,7 +72,7 @@ class Traffic:
     def label(self, share: str) -> str:
         """Return its figures for the picture, with `share` behind the percentage."""
         if not self.calls:
-            return "no recent calls"
+            return "no reported calls"
         parts = [f"{_short(self.calls_per_s)}/s", f"{_short(self.faults_percent or 0.0)} %{share}"]
         return ", ".join([*parts, f"{_short(self.mean_ms)} ms"] if self.mean_ms else parts)
 

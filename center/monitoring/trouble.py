@@ -114,7 +114,8 @@ def find_trouble(
             up = counted(witnesses.services.get(service, 0), "server is", "servers are")
             back = sorted({each.who for each in losses if witnesses.is_up(each.who)})
             latest, *earlier = losses
-            sentences = [f"{list_changes(e)}." for e in ([latest], earlier) if e]
+            sentences = [f"{list_changes([latest])}{', and is back' * (latest.who in back)}."]
+            sentences += [f"{list_changes(earlier)}."] if earlier else []
             sentences.append(f"{up} up, with {listed(back)} again." if back else f"{up} up.")
             rows.append(_Row(service, kind, sentences=sentences, addresses=[e.who for e in losses]))
     return _Grouping(witnesses, rows, reader).trouble()
@@ -285,14 +286,16 @@ class _Grouping:
         place = place_for(where, self._reader) * (not row.caller)
         gist = row.sentences[0] if row.sentences else ""
         gist = clause_of(gist) or gist_of(row.own, row.callers, bool(row.caller), place)
-        text, has_gist = headline(name + canary, server, row.kind, gist)
-        facts = [f"{gist[:1].upper()}{gist[1:]}."] * bool(gist and not has_gist) + self._facts(row)
+        text, has_gist = headline(name + canary, addresses, row.kind, gist)
+        facts = [each for each in self._facts(row) if clause_of(each) != gist]
+        facts[:0] = [f"{gist[:1].upper()}{gist[1:]}."] * bool(gist and not has_gist)
         pages = [where.address] if where and not row.caller else sorted(addresses)
         pages += [*sorted(called), *(each.address for each in row.own + row.callers)]
         page = self._page(row, pages)
         if where and place and page.startswith(f"//{where.address}/"):
-            page += "#running_calls" if where.is_late else "#exceptions"
-        return Trouble(name, server, row.kind + canary, text, page, tuple(dict.fromkeys(facts)))
+            # The handlers of a slow service may have ended by the time of a click.
+            page += "#running_calls" * (row.kind == Kind.STUCK) if where.is_late else "#exceptions"
+        return Trouble(name, server, row.kind + canary, text, page, tuple(facts))
 
     def _facts(self, row: _Row) -> list[str]:
         cluster = self._cluster

@@ -139,7 +139,11 @@ class Witnesses:
             return False
         quiet_s, servers = seen.finding.quiet_s, self.servers.get(seen.origin, ())
         new = [each for each in servers if 0.0 < each.digest.uptime_s < quiet_s + LATE_REPORT_S]
-        return quiet_s >= RECENT_S or 0 < len(new) == self.services.get(seen.origin)
+        ends = self._departures.get(seen.origin, ())
+        is_replaced = new or any(e.state == STOPPED and e.age_s < LATE_REPORT_S for e in ends)
+        return quiet_s >= RECENT_S or bool(
+            is_replaced and len(new) == self.services.get(seen.origin)
+        )
 
     def refused_by_centers(self) -> list[Seen]:
         """Return the findings of the centers about their own callers."""

@@ -78,14 +78,16 @@ class Dependency:
     Attributes:
         latency: of the calls that have ended, whatever their outcome.
         untimed: the ended one-way calls, streams and waiters. Their durations would mislead.
+        is_awaited: see `CallSettings`. A blocking call that stalls a loop has a slow callee.
     """
 
-    __slots__ = ("_failures", "_lock", "latency", "method", "service", "untimed")
+    __slots__ = ("_failures", "_lock", "is_awaited", "latency", "method", "service", "untimed")
 
     def __init__(self, label: str, failures: FailureCounts) -> None:
         self.service, _, self.method = label.rpartition(".")
         self.latency = Histogram()
         self.untimed = 0
+        self.is_awaited = False
         self._failures = failures
         self._lock = threading.Lock()
 

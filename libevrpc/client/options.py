@@ -56,6 +56,7 @@ class CallSettings:
         server_wait_s: how long a call waits for a server to be listed, at most.
         fails_fast: a call ends once it has failed to connect to each server, as in gRPC's
             "wait-for-ready".
+        is_awaited: the calls may be measured on the caller's asyncio loop.
         outbox_limits: the `calls_max`, `bytes_max` and `timeout_s` of an `Outbox`. Other calls keep
             half of the places of a connection.
     """
@@ -86,7 +87,7 @@ class CallSettings:
         self.frame_bytes_max = settings.body_bytes_max
         self.timeout_s_max = TIMEOUT_S_MAX
         self.server_wait_s = inf
-        self.fails_fast = False
+        self.fails_fast = self.is_awaited = False
         calls_max = settings.calls_per_connection_max // 2
         self.outbox_limits = calls_max, settings.unsent_bytes_max, settings.timeout_s
 
@@ -149,6 +150,7 @@ class CallOptions:
         options.choose_path()
         if router.calls is not None:
             options.dependency = router.calls[spec.label]
+            options.dependency.is_awaited = settings.is_awaited
         return options
 
     @accelerated
@@ -271,8 +273,9 @@ def inherit(options: CallOptions, scope: CallScope, oneway: bool) -> None:
     """Link a call to the one that the calling handler serves; add its metadata and deadline."""
     if (served := scope.call) is None:
         return
-    options.dependency = served.entry.dependencies[options.spec.label]
     settings = options.settings
+    options.dependency = dependency = served.entry.dependencies[options.spec.label]
+    dependency.is_awaited = settings.is_awaited
     deadline_s, fields = scope.inherited()
     if fields and (passed := {n: fields[n] for n in settings.pass_metadata if n in fields}):
         options.metadata = passed | (options.metadata or {})

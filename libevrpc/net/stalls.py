@@ -28,13 +28,15 @@ class Stalls:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.watched_from_s = self._due_s = self._until_s = inf
+        self._has_stopped = False  # as between two `run_until_complete`, which is no stall
         self._ended: deque[tuple[float, float]] = deque(maxlen=_KEPT)
 
     def watch(self) -> None:
         """Measure for the next few seconds."""
         now_s = monotonic_s()
         self._until_s = now_s + _WATCH_S
-        if self._due_s == inf:
+        self._has_stopped |= not self.loop.is_running()
+        if self._due_s == inf and not self._has_stopped:
             self.watched_from_s = self._due_s = now_s
             with contextlib.suppress(RuntimeError):  # The program has closed its loop.
                 self.loop.call_soon_threadsafe(self._tick, context=Context())
@@ -42,11 +44,12 @@ class Stalls:
     @property
     def is_blocked(self) -> bool:
         """Whether a stall lasts now."""
-        return monotonic_s() - self._due_s >= _TICK_S and self.loop.is_running()
+        return monotonic_s() - self._due_s >= _TICK_S and not self._has_stopped
 
     def between(self, start_s: float, end_s: float) -> list[float]:
         """Return the lengths of the stalls that overlap a span of time."""
-        stalls = [*self._ended.copy(), *[(self._due_s, monotonic_s())] * self.is_blocked]
+        ended = () if self._has_stopped else self._ended.copy()
+        stalls = [*ended, *[(self._due_s, monotonic_s())] * self.is_blocked]
         return [end - start for start, end in stalls if start < end_s and end > start_s]
 
     def _tick(self) -> None:

@@ -198,6 +198,7 @@ class SessionRegistrar:
         make_session: makes a session; an exception counts as a failed `open`.
         heartbeat_s: longest wait in one heartbeat.
         backoff: of failed steps.
+        noticed_s: how long clients take to notice a withdrawal. The server serves them meanwhile.
     """
 
     def __init__(
@@ -207,8 +208,10 @@ class SessionRegistrar:
         *,
         heartbeat_s: float = HEARTBEAT_S,
         backoff: BackoffPolicy = ANNOUNCE_BACKOFF,
+        noticed_s: float = 0.0,
     ) -> None:
         self.was_accepted = self.was_listed = False
+        self._noticed_s = noticed_s
         self._registry = registry
         self._make_session = make_session
         self._heartbeat_s = heartbeat_s
@@ -246,7 +249,10 @@ class SessionRegistrar:
         if self._leave_by_s is None:
             self._leave_by_s = monotonic_s() + timeout_s
         self._wake()
-        return self._left.wait(timeout_s) and not self._machine.may_have_entries
+        has_left = self._left.wait(timeout_s) and not self._machine.may_have_entries
+        if has_left and self.was_listed and self._noticed_s:
+            threading.Event().wait(self._noticed_s)
+        return has_left
 
     def close(self) -> None:
         """See `Registrar.close`. A session that blocks ends with its own time-out."""

@@ -84,9 +84,10 @@ def test_a_class_decorator_may_still_wrap_add_and_remove_methods():
     kind = new_service()
     kind.plain = wrapper = wraps(kind.plain)(lambda self, item: 2)
     kind.added = added
+    kind.inherited, kind._kept = None, kind.awaited  # noqa: SLF001
     del kind.awaited
     methods = contract_of(kind).methods
-    assert list(methods) == ["inherited", "plain", "static", "of_class", "added"]
+    assert list(methods) == ["plain", "static", "of_class", "added"]
     assert methods["plain"].function is wrapper
 
 

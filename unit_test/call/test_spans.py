@@ -69,6 +69,7 @@ def addresses_of(span):
     [
         ("shop.example:80", "shop.example", 80),
         ("[::1]:80", "::1", 80),
+        ("etcd://a:1/Shop?auth_file=/secret", "etcd://a:1/Shop", None),
         ("dns://shop.example:80?every=5", "shop.example", 80),
         ("unix:///run/shop.sock", "/run/shop.sock", None),
         ("list://one:80,other:80", "list://one:80,other:80", None),

@@ -11,6 +11,7 @@ import pytest
 from launch.process import HOST, Process
 
 from libevrpc import RpcClient
+from libevrpc.cli.main import main
 from unit_test.support.browser import click, is_whole_at, text_of
 from unit_test.support.pages import report
 from unit_test.support.rpc import wait_until
@@ -96,10 +97,11 @@ def test_in_a_browser(browser, dev, tmp_path):
     # Rows move as the trouble ends, and the focus stays.
     browser.execute_script("document.querySelector('#services [href$=Prices]').focus()")
     (tmp_path / "prices.py").write_text(PRICES + "def broken(\n")
-    shows("#trouble", "shop.Prices is down: it cannot start: SyntaxError")
+    shows("#trouble", "shop.Prices is down: it cannot start at prices.py:11: SyntaxError")
     assert "STOPPED" not in text_of(browser, "#services")
+    assert len(browser.find_elements("css selector", "#servers [href$=docs]")) == 1
     (tmp_path / "prices.py").write_text(PRICES.replace("1 / count", "0.25"))
-    shows("#trouble", "None in the last minute")
+    shows("#trouble", "None at present")
     assert browser.switch_to.active_element.text == "shop.Prices"
     assert "stopped" in text_of(browser, "#map_history")
 
@@ -117,6 +119,7 @@ def test_in_a_browser(browser, dev, tmp_path):
         shows("#trouble", "is silent: it has not reported for")
         assert "SILENT" in text_of(browser, "#state")
         assert report(center, "/service?name=shop.Prices")["service"][0]["calls_per_s"] == 0
+        assert main(["status", center, "--check", "--service", "Prices"]) == 1
         assert not browser.find_elements("css selector", "a[href^='//']")
     finally:
         os.kill(pid, signal.SIGCONT)

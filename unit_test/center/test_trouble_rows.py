@@ -4,7 +4,7 @@ import pytest
 
 from center.monitoring import figures
 from center.monitoring.departures import Departure
-from center.monitoring.headline import CHARS_MAX, headline
+from center.monitoring.headline import CHARS_MAX, headline, row_html
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ServerState
 from libevrpc.cluster.findings import Kind
@@ -27,7 +27,7 @@ RAISED = ERRORS | {
 @pytest.mark.parametrize("kind", list(Kind))
 def test_no_name_makes_a_sentence_too_long(kind):
     for size in range(1, 300):
-        text, has_gist = headline("\n" + "s" * size, "[2001:db8::1]:9000", kind, "g" * 40)
+        text, has_gist = headline("\n" + "s" * size, ["[2001:db8::1]:9000"], kind, "g" * 40)
         assert len(text) <= CHARS_MAX
         assert (text.isprintable(), "g" * 40 in text) == (True, has_gist)
         assert has_gist or size > 40
@@ -53,6 +53,24 @@ def test_only_an_admin_gets_the_failing_line_and_a_link_to_its_stack(cluster, re
     assert "Prices.of took 5.2 ms" in " ".join(row["facts"])
     html = cluster.page("text/html", names=[reader])
     assert ("shop.py" in html, ">Stack</a>" in html) == (is_admin, is_admin)
+
+
+def test_the_link_of_a_host_that_is_named_like_a_page_stays():
+    row = "S", "", "slow", "S is slow.", "cluster1:9000/rpcz", ()
+    assert row_html({row[4]: f"//{row[4]}"}, row).endswith('"//cluster1:9000/rpcz">Calls</a>')
+
+
+def test_a_row_counts_the_lost_servers(cluster):
+    cluster.add("S")
+    departures = [Departure("S", f"a:{age_s}", "LOST", age_s) for age_s in (5, 9)]
+    [row] = cluster.rows(departures=departures)
+    assert row.text == "S has lost 2 servers: a:5 was lost 5 s ago."
+
+
+def test_a_server_that_has_only_just_started_ends_the_findings_of_its_callers(cluster):
+    cluster.add("B", report={"digest": b"", "memory_bytes": 1})
+    cluster.add("A", of("B", ERRORS), calls=["B"])
+    assert (cluster.trouble(), "send no findings" in cluster.page("text/plain")) == ([], False)
 
 
 def test_a_row_says_if_its_calls_are_past(cluster):

@@ -114,7 +114,8 @@ def _show_owners(target: Target, given: argparse.Namespace) -> ExitStatus:
     if given.json:
         print_json({"key_owners": [row._asdict() for row in rows]})
     else:
-        print_table("owners of the key", KeyOwner._fields, rows)
+        cells = [["-" if each in (None, "") else each for each in row] for row in rows]
+        print_table("owners of the key", KeyOwner._fields, cells)
     return ExitStatus.OK
 
 
@@ -284,7 +285,7 @@ def problems_of(
     if not best.leader:
         reason = "; ".join(problems) or asked.waiting or "the centers are electing one"
         problems = [f"no leader: {reason}"]
-    suspected = [each.address for each in best.servers if each.state == "SUSPECT"]
+    suspected = [each.address for each in best.servers if each.state in ("SUSPECT", "SILENT")]
     if suspected:
         more = len(suspected) - NAMED_MAX
         first = ", ".join(suspected[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -23,6 +23,8 @@ from libevrpc.config.loading import PREFIX
 from libevrpc.net.addresses import format_address
 
 _LISTENING = re.compile(r"listening on (\S+?)(?::(\d{1,5}))?")
+_FRAME = re.compile(r'  File "([^<].*)", line (\d+)')
+"""Of a traceback, or the place of a syntax error."""
 _SEARCH_EVERY_S = 1.0
 _LAST_LINES_S = 0.5
 """How long the end of a service's output is awaited. Its own children may hold the pipe."""
@@ -61,7 +63,7 @@ class Service:
     ) -> None:
         self.label = label
         self.is_listening = False
-        self.last_line = self.failure = ""
+        self.last_line = self.failure = self._place = ""
         self.names: Sequence[str] = [label]
         folder = os.path.dirname(os.path.abspath(split_target(target)[0]))
         self.files = ImportedFiles(record, {os.getcwd(), folder})
@@ -85,11 +87,23 @@ class Service:
         self._port = self._port or free_port(self._launch.host)
         return format_address(self._launch.host, self._port)
 
+    def ports(self) -> set[int]:
+        """Return the ports on which it listens. Each of several processes has its own."""
+        ports = {self._port}
+        if self._child is not None:
+            self._find_descendants(self._child)
+        for each in self._descendants:
+            with contextlib.suppress(psutil.Error):
+                sockets = each.net_connections("tcp")
+                ports |= {e.laddr.port for e in sockets if e.laddr and not e.raddr}
+        return ports
+
     def start(self) -> None:
         """Start a process."""
         launch = self._launch
         self.files.reset()
-        self.is_listening, self.failure = False, ""
+        self.is_listening = False
+        self.failure = self._place = ""
         port = free_port(launch.host, self._port) if launch.keeps_port and self._port else 0
         self._child = Child(
             # With -P, the user's modules are found only once libevrpc has imported its own.
@@ -107,6 +121,8 @@ class Service:
 
     def _on_line(self, line: str, ends: bool) -> None:
         self.last_line = line
+        if found := _FRAME.match(line):
+            self._place = f" at {os.path.basename(found[1])}:{found[2]}"
         if found := _LISTENING.fullmatch(line):
             self.is_listening = True
             self._port = int(found[2] or 0) % 65536
@@ -120,8 +136,10 @@ class Service:
             return None
         if (status := self._child.process.poll()) is not None:
             self.finish(0.0)
-            cause = self.last_line.removeprefix("libevrpc: ") or f"status {status}"
-            self.failure = "" if self.is_listening else f"It cannot start: {cause}"
+            cause = (
+                self.last_line.removeprefix("libevrpc: ").removesuffix(".") or f"status {status}"
+            )
+            self.failure = "" if self.is_listening else f"It cannot start{self._place}: {cause}."
         elif monotonic_s() >= self._search_at_s:
             self._find_descendants(self._child)
         return status

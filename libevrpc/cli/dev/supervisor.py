@@ -122,9 +122,11 @@ class Supervisor:
         return edits
 
     def _restart(self, edits: dict[Service, str]) -> None:
-        offered = {each.address: each.services[:] for each in self._center.servers()}
+        servers = self._center.servers()
         for each, path in edits.items():
-            each.names = offered.get(each.address) or each.names
+            ends = tuple(f":{port}" for port in each.ports())
+            names = {name for it in servers if it.address.endswith(ends) for name in it.services}
+            each.names = sorted(names) or each.names
             self._center.end_failure(each.address)
             with contextlib.suppress(OSError, ValueError):  # It may be on another drive.
                 path = min(path, os.path.relpath(path), key=len)

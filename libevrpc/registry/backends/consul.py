@@ -52,6 +52,8 @@ WEIGHT_MAX = 65535
 """The agent refuses a larger weight, and one below 1."""
 POLL_S = (0.5, 1.5)
 """The range of a client's pause between two checks, so that the clients of a host spread out."""
+_FETCH_S = 0.5
+"""How long a client may take to read the list after a check."""
 POLLS_PER_S_MAX = 100
 """A process with more watches than this makes their pauses longer."""
 REQUESTS_MAX = 4
@@ -183,8 +185,8 @@ class ConsulAnnounceSession:
 
 
 @cache
-def _watches_at(address: str) -> tuple[set[object], threading.Semaphore]:
-    """Return this process's watches at an agent, and the semaphore for their requests."""
+def _watches_at(address: str, datacenter: str | None) -> tuple[set[object], threading.Semaphore]:
+    """Return this process's watches of a datacenter, and the semaphore for their requests."""
     return set(), threading.Semaphore(REQUESTS_MAX)
 
 
@@ -211,7 +213,7 @@ class ConsulWatchSession(ConnectionlessSession):
         self._path = f"health/service/{quote(self._name, safe='')}"
         self._cached_index = ""
         self._warned: set[str] = set()
-        self._watches, self._requests = _watches_at(self._link.address)
+        self._watches, self._requests = _watches_at(self._link.address, target.query.get("dc"))
 
     def open(self) -> None:
         """See `WatchSession.open`."""
@@ -317,7 +319,8 @@ def registrar(target: Target, settings: ServerSettings) -> SessionRegistrar:
         ConfigError: the token's file, or one for TLS, is invalid.
     """
     token, tls = _token_of(target), tls_of(target, settings)
-    return SessionRegistrar(target.text, lambda: ConsulAnnounceSession(target, token, tls))
+    session = partial(ConsulAnnounceSession, target, token, tls)
+    return SessionRegistrar(target.text, session, noticed_s=POLL_S[1] + _FETCH_S)
 
 
 def resolver(target: Target, service: str, settings: ClientSettings) -> SessionResolver:

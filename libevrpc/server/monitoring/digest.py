@@ -93,10 +93,14 @@ class ServerDigests:
                 finding.place, finding.deeper = max(
                     places, key=places.__getitem__, default=("", "")
                 )
-        has_places = any(each.place for each in (*digest.findings, *digest.minor))
-        if has_places and not admin_among((), self._admins):
+        placed = [each for each in (*digest.findings, *digest.minor) if each.place]
+        if placed and not admin_among((), self._admins):
             digest.hides_stacks = True
             digest.admins.extend(map(wire_text, " ".join(self._admins).split()[:_ADMINS_MAX]))
+            for finding in (
+                () if digest.admins else placed
+            ):  # No reader may see it, so it stays here.
+                finding.place = "hidden"
         self._add_change(digest, now_s)
         return encode(digest, DIGEST_BYTES_MAX)
 

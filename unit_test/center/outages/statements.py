@@ -51,7 +51,7 @@ class _Judge:
     def headline_holds(self):
         row = self.row
         start = rf"{re.escape(row.service)}(?: at {row.server})? (?:is|has) (?:a )?{row.kind}"
-        found = re.fullmatch(rf"{start}(?: a server)?: (.)(.+)\.", row.text)
+        found = re.fullmatch(rf"{start}(?: \d+ servers?)?: (.)(.+)\.", row.text)
         return len(row.text) <= 120 and found and self.holds(found[1].upper() + found[2])
 
     def gist_holds(self, count, total, over, expired, error, line, last):
@@ -123,7 +123,7 @@ class _Judge:
             ),
             (_GIST, self.gist_holds),
             (
-                rf"Its asyncio loop was blocked for {_TIME}(?: at \S+| by {BLOCKER}\.\w+)?",
+                rf"Its asyncio loop was blocked for {_TIME}(?: at .+| by {BLOCKER}.+|, last .+)?",
                 self.is_blocked,
             ),
             (r"The loop is blocked in .*Blocking\._handle.*", self.is_blocked),
@@ -140,7 +140,7 @@ class _Judge:
             (_FIGURES, self.figures_hold),
             (r"It began about (\d+) s ago(?:, and was last seen (\d+) s ago)?", self.span_holds),
             (
-                rf"(?:Changes before: )?((?:{_CHANGE}(?:, | and )?)+)(?:\d+ more)?",
+                rf"(?:Changes before: )?((?:{_CHANGE}(?:, | and )?)+)(?:\d+ more|, and is back)?",
                 self.changes_hold,
             ),
             (r"The oldest handlers wait(?: for (\w+)\.\w+)? in (.+)", self.wait_holds),

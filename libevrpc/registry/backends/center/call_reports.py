@@ -50,7 +50,8 @@ class CallReports:
         """Read the counts; return True if a report should not wait for the next request."""
         self._update(now_s)
         has_changed = self._symptoms != self._sent_symptoms
-        self.check_s = now_s + CHECK_S if self._symptoms or has_changed else inf
+        is_pending = self._symptoms or has_changed or self._digester.holds_back
+        self.check_s = now_s + CHECK_S if is_pending else inf
         pause_s = CHANGE_S if has_changed else REPEAT_S if self._symptoms else inf
         return now_s - self._sent_s >= pause_s
 
@@ -64,7 +65,7 @@ class CallReports:
     def report(self, now_s: float, is_last: bool = False) -> bytes:
         """Return the encoded `Digest` for a request; it is empty without recent calls."""
         self._sent_calls = self._count_calls()
-        if is_last and self._digester.stalls is None:  # There is no time left to measure them.
+        if is_last and not self._symptoms:  # No later report could have a finding that waits.
             self.loop = None
         self._update(now_s + _SPAN_MIN_S * is_last)  # The last one cannot wait for a new span.
         self._sent_s, self._sent_symptoms = now_s, self._symptoms

@@ -28,8 +28,8 @@ _SPEED_CALLS_MIN = 3
 """Clients avoid a slow server, so few calls show that it is."""
 _MEDIAN_CALLS_MIN = 8
 """Of fewer calls, half can be slow by chance, so three quarters must be."""
-_STALLS_MIN_S, _STALLS_MAX_S = 0.5, 10.0
-"""The shortest and the longest time before the last late call in which stalls are counted."""
+_STALLS_S = 10.0
+"""Stalls count if they come within this time before the last late call."""
 _REFUSALS = Cause.REFUSED, Cause.MISFIT, Cause.MISTAKE
 _KINDS = {Cause.DEADLINE: Kind.SLOW, Cause.SLOW: Kind.SLOW, Cause.NESTED: Kind.NESTED}
 
@@ -40,11 +40,12 @@ type LoopOf = Callable[[Finding], asyncio.AbstractEventLoop | None]
 
 
 class Counts(defaultdict[Pair, Step]):
-    """The counts of a process at the instant `at_s`."""
+    """The counts of a process at the instant `at_s`, and the pairs whose calls are `awaited`."""
 
     def __init__(self, at_s: float) -> None:
         super().__init__(lambda: Step(at_s))
         self.at_s = at_s
+        self.awaited: set[Pair] = set()
 
     def add_failures(self, caller: str, failures: Mapping[Failure, int]) -> None:
         """Add the failures since the last digest."""
@@ -55,6 +56,8 @@ class Counts(defaultdict[Pair, Step]):
         """Add the calls that a service or a client has made."""
         self.add_failures(caller, dependencies.failures.take())
         for each in dependencies.copy().values():
+            if each.is_awaited:
+                self.awaited.add((caller, each.service))
             counts = list(each.latency.counts)
             if calls := (timed := sum(counts)) + each.untimed:
                 reading = Reading(calls, calls, timed, each.latency.sum_s, counts)
@@ -66,10 +69,13 @@ class Digester:
 
     Attributes:
         stalls: of the last asyncio loop that has had late calls.
+        holds_back: the last digest lacks a finding, which the next one may have.
     """
 
     def __init__(self, now_s: float) -> None:
         self.stalls: Stalls | None = None
+        self.holds_back = False
+        self._examined: set[Pair] = set()
         self._started_s = self._last_s = now_s
         self._steps_s = deque([now_s])
         self._flows: dict[Pair, Flow] = {}
@@ -91,39 +97,33 @@ class Digester:
             _add_flow(digest, pair, flow)
             speeds += () if pair[0] else _speeds(pair[1], flow.recent[0], flow.recent[-1])
         self._last_s = now_s
-        for finding in digest.minor:
-            self._add_stalls(finding, loop_of, now_s)
-        for finding in digest.findings[:]:
-            if not self._add_stalls(finding, loop_of, now_s) and finding.target:
-                digest.minor.append(finding)
-                digest.findings.remove(finding)
+        self._examine_loop(digest, counts, loop_of)
         for each in sorted(speeds, key=lambda each: -each.calls):
             (digest.slow if each.most_above_s >= SLOW_S else digest.quick).append(each)
         digest.dependencies.sort(key=lambda each: (-each.errors, -each.calls))
         return digest
 
-    def _add_stalls(self, finding: Finding, loop_of: LoopOf, now_s: float) -> bool:
-        """Note if the own loop has held up late calls; return False while that is not known.
+    def _examine_loop(self, digest: Digest, counts: Counts, loop_of: LoopOf) -> None:
+        """Mark the late calls that the own asyncio loop has held up.
 
         Replies and deadlines wait for a blocked loop too, so a quick callee then seems slow.
         """
-        late_s = finding.over_s or finding.timeout_s
-        if not late_s or (loop := loop_of(finding)) is None:
-            return True
-        if self.stalls is None or self.stalls.loop is not loop:
-            self.stalls = Stalls(loop)
-        self.stalls.watch()
-        watched_s = min(now_s - self.stalls.watched_from_s, _STALLS_MAX_S)
-        last_s = now_s - finding.quiet_s
-        lengths_s = self.stalls.between(last_s - _STALLS_MAX_S, last_s + _STALLS_MIN_S)
-        longest_s = max(lengths_s, default=0.0)
-        # A call needs two turns of its loop, and those that arrive during a stall share one.
-        if 2 * longest_s >= late_s and 4 * sum(lengths_s) >= finding.share * watched_s:
-            finding.blocked_s = longest_s
-            if finding.kind == Kind.NESTED:
-                finding.kind, finding.cause, finding.deeper = Kind.SLOW, Cause.DEADLINE, ""
-            return True
-        return watched_s >= _STALLS_MIN_S and not self.stalls.is_blocked
+        earlier, self._examined, self.holds_back = self._examined, set(), False
+        for finding in (*digest.findings, *digest.minor):
+            pair = finding.service, finding.target
+            is_late = finding.over_s or finding.timeout_s
+            if not is_late or (finding.target and pair not in counts.awaited):
+                continue
+            if (loop := loop_of(finding)) is None:
+                continue
+            if self.stalls is None or self.stalls.loop is not loop:
+                self.stalls = Stalls(loop)
+            self.stalls.watch()
+            _add_stalls(finding, self.stalls, counts.at_s)
+            self._examined.add(pair)
+            if finding.target and pair not in earlier and finding in digest.findings:
+                digest.findings.remove(finding)  # The next digest has the loop's figures.
+                self.holds_back = True
 
     def served_calls(self) -> dict[str, RecentCalls]:
         """Return the calls that a server has served in the span of the last digest, by service."""
@@ -161,6 +161,18 @@ def _add_flow(digest: Digest, pair: Pair, flow: Flow) -> None:
         finding.service, finding.target = (caller, service) if caller else (service, "")
         finding.kind = _kind_of(finding)
         (digest.findings if is_noticeable else digest.minor).append(finding)
+
+
+def _add_stalls(finding: Finding, stalls: Stalls, now_s: float) -> None:
+    """Set `blocked_s` if the stalls are long and frequent enough to explain some late calls."""
+    last_s, watched_s = now_s - finding.quiet_s, min(now_s - stalls.watched_from_s, _STALLS_S)
+    lengths_s = stalls.between(last_s - _STALLS_S, last_s + 1.0)
+    # A call needs two turns of its loop, and the calls that arrive during a stall share its end.
+    is_long = 2 * max(lengths_s, default=0.0) >= (finding.over_s or finding.timeout_s)
+    if is_long and 4 * sum(lengths_s) >= finding.share * watched_s:
+        finding.blocked_s = max(lengths_s)
+        if finding.kind == Kind.NESTED:
+            finding.kind, finding.cause, finding.deeper = Kind.SLOW, Cause.DEADLINE, ""
 
 
 def _kind_of(finding: Finding) -> Kind:
