@@ -95,7 +95,7 @@ class Service:
         for each in self._descendants:
             with contextlib.suppress(psutil.Error):
                 sockets = each.net_connections("tcp")
-                ports |= {e.laddr.port for e in sockets if e.laddr and not e.raddr}
+                ports |= {e.laddr.port for e in sockets if e.status == psutil.CONN_LISTEN}
         return ports
 
     def start(self) -> None:
