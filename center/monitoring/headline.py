@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Mapping, Sequence
 from html import escape
+from posixpath import dirname
 from typing import Any
 
 from center.monitoring.facts import Seen, ago, commonest
@@ -47,7 +48,7 @@ def gist_of(own: Sequence[Seen], callers: Sequence[Seen], is_caller: bool, place
         is_caller: the sentence is about the caller.
         place: the frame in which the handlers fail or wait; empty if it is unknown or hidden.
     """
-    at = f" at {place.partition(')')[0].rpartition('(')[2]}" * bool(place)
+    at = f" at {_own_line(place)}" * bool(place)
     seen = (callers or own) if is_caller else (own or callers)
     quiet_s = min((each.finding.quiet_s for each in seen), default=0.0)
     is_past = quiet_s >= (_PAST_S if any(each.address for each in seen) else QUIET_S)
@@ -64,7 +65,14 @@ def gist_of(own: Sequence[Seen], callers: Sequence[Seen], is_caller: bool, place
     usual = max(findings[0], key=lambda each: each.count)
     usual = min(findings[0], key=lambda each: each.over_s) if usual.over_s else usual
     target = f" to {seen[0].service or 'the centers'}" * is_caller
+    at = f", waiting{at}" if at and any(each.is_late for each in own) else at
     return f"{what_happened(usual, count, calls, target, is_short=True)}{at}{last}"
+
+
+def _own_line(place: str) -> str:
+    """Return the innermost line of a place that is in the folder of its handler."""
+    lines = [each.rpartition("(")[2].removesuffix(")") for each in place.split(" < ")]
+    return next(each for each in lines if dirname(each) == dirname(lines[-1]))
 
 
 def row_html(links: Mapping[str, str], row: Sequence[Any]) -> str:

@@ -73,6 +73,12 @@ def test_a_server_that_has_only_just_started_ends_the_findings_of_its_callers(cl
     assert (cluster.trouble(), "send no findings" in cluster.page("text/plain")) == ([], False)
 
 
+def test_a_wait_is_placed_in_the_programs_own_line(cluster):
+    place = "Lock.wait (lib/threading.py:6) < load (shop/db.py:7) < ... < Shop.buy (shop/api.py:9)"
+    cluster.add("S", SLOW | {"place": place, "over_s": 0.25, "calls": 10})
+    assert cluster.rows()[0].text.endswith("took over 250 ms, waiting at shop/db.py:7.")
+
+
 def test_a_row_says_if_its_calls_are_past(cluster):
     cluster.add("Prices", RAISED | {"quiet_s": 40})
     assert cluster.rows()[0].text.endswith(", last 40 s ago.")

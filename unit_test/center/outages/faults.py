@@ -136,7 +136,7 @@ def blocked_caller(cluster, service):
     if random.random() < 0.5:
         cluster.send(client, BYSTANDER, random.uniform(3, 7))
     cluster.world.advance(12)
-    cluster.handlers[server.address].blocks_s = random.choice((0.15, 0.4, 3, 600))
+    cluster.handlers[server.address].blocks_s = random.choice((0.6, 1.5, 3, 600))
     return {BLOCKER}
 
 

@@ -16,7 +16,7 @@ _ATTEMPTS_MAX = 4
 """A call that a full server refuses is tried again, and the servers count each attempt."""
 _TIME = r"[\d.]+ m?s"
 _CALLS = rf"(In a queue or at a limit, )?(?:Seen by (.+?)(?: as of \d+ s ago)?: )?(\d+)(?: or more)? of (\d+) calls? (?:took over ({_TIME})|failed, most often with (\w+)(?: \(([\w ]+)\))?(?: at a timeout of ({_TIME}))?)(?:; affected methods: ([\w., ]+))?(?:; (.+))?"  # noqa: E501
-_GIST = rf"(\d+) of (\d+) calls?(?: to [\w ]+?)? (?:took over ({_TIME})|(ran out of time)|failed, mostly with (\w+))(?: at \S+:(\d+))?(?:, last (\d+) s ago)?"  # noqa: E501
+_GIST = rf"(\d+) of (\d+) calls?(?: to [\w ]+?)? (?:took over ({_TIME})|(ran out of time)|failed, mostly with (\w+))(?:, waiting at outages/\S+:\d+| at \S+:(\d+))?(?:, last (\d+) s ago)?"  # noqa: E501
 _FIGURES = r"Calls of .+ at ([\d.]+)/s(?: \(before ([\d.]+)/s\))?(?:; \w+\.(\w+) took (.+?) on .+)?"
 _CHANGE = r"(\S+(?: \(client\))?) (started|stopped|was lost) (\d+) s ago"
 

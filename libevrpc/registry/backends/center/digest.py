@@ -109,7 +109,8 @@ class Digester:
         Replies and deadlines wait for a blocked loop too, so a quick callee then seems slow.
         """
         earlier, self._examined, self.holds_back = self._examined, set(), False
-        for finding in (*digest.findings, *digest.minor):
+        listed = [(rows, each) for rows in (digest.findings, digest.minor) for each in rows]
+        for rows, finding in listed:
             pair = finding.service, finding.target
             is_late = finding.over_s or finding.timeout_s
             if not is_late or (finding.target and pair not in counts.awaited):
@@ -121,8 +122,8 @@ class Digester:
             self.stalls.watch()
             _add_stalls(finding, self.stalls, counts.at_s)
             self._examined.add(pair)
-            if finding.target and pair not in earlier and finding in digest.findings:
-                digest.findings.remove(finding)  # The next digest has the loop's figures.
+            if pair not in earlier:
+                rows.remove(finding)  # The next digest has the loop's figures.
                 self.holds_back = True
 
     def served_calls(self) -> dict[str, RecentCalls]:
@@ -168,8 +169,12 @@ def _add_stalls(finding: Finding, stalls: Stalls, now_s: float) -> None:
     last_s, watched_s = now_s - finding.quiet_s, min(now_s - stalls.watched_from_s, _STALLS_S)
     lengths_s = stalls.between(last_s - _STALLS_S, last_s + 1.0)
     # A call needs two turns of its loop, and the calls that arrive during a stall share its end.
-    is_long = 2 * max(lengths_s, default=0.0) >= (finding.over_s or finding.timeout_s)
-    if is_long and 4 * sum(lengths_s) >= finding.share * watched_s:
+    late_s = min(finding.over_s or finding.timeout_s, watched_s)
+    if (
+        lengths_s
+        and 2 * max(lengths_s) >= late_s
+        and 4 * sum(lengths_s) >= finding.share * watched_s
+    ):
         finding.blocked_s = max(lengths_s)
         if finding.kind == Kind.NESTED:
             finding.kind, finding.cause, finding.deeper = Kind.SLOW, Cause.DEADLINE, ""
