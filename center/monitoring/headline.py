@@ -23,7 +23,7 @@ _PREDICATES: Mapping[str, str] = {
 
 
 def headline(name: str, servers: Collection[str], kind: str, gist: str) -> tuple[str, bool]:
-    """Return the sentence, and whether it has room for the clause `gist`. Long names cost that."""
+    """Return the sentence, and whether it has the whole clause `gist`."""
     predicate = _PREDICATES.get(kind, f"is {kind}")
     if kind == Kind.LOST:
         predicate = f"has lost {counted(len(servers), 'server')}"
@@ -31,6 +31,8 @@ def headline(name: str, servers: Collection[str], kind: str, gist: str) -> tuple
     for subject in (f"{name} at {server}" if server not in gist else name, name):
         if len(sentence := visible(f"{subject} {predicate}: {gist}.")) <= CHARS_MAX and gist:
             return sentence, True
+    if gist and len(visible(f"{name} {predicate}")) <= CHARS_MAX // 2:
+        return f"{sentence[: CHARS_MAX - 3]}...", False
     name, room = visible(name), CHARS_MAX - len(f" {predicate}.")
     return f"{name if len(name) <= room else f'...{name[3 - room :]}'} {predicate}.", False
 
@@ -57,6 +59,8 @@ def gist_of(own: Sequence[Seen], callers: Sequence[Seen], is_caller: bool, place
         other = next((e.finding.deeper for e in own if e.finding.blocked_s), "")
         by = f" by {other}" if other else at
         return f"its asyncio loop was blocked for {duration(blocked_s)}{by}{last}"
+    if stuck := [each.finding.since_s for each in seen if each.finding.kind == Kind.STUCK]:
+        return f"a handler still runs {max(stuck):.0f} s after its deadline{at}"
     if told := next((each.finding.text for each in seen if not each.finding.cause), ""):
         return clause_of(told)
     if not (findings := commonest([each.finding for each in seen])):

@@ -82,6 +82,7 @@ def test_six_incidents_in_a_browser(browser, tmp_path, capsys):
             browser.get(f"http://{address}/")
             assert "canary.Orders" in browser.find_element("css selector", "#service_map svg").text
             size = {"width": 1200, "height": 1000, "deviceScaleFactor": 1, "mobile": False}
+            browser.execute_cdp_cmd("Emulation.setScrollbarsHidden", {"hidden": True})
             browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
             browser.save_screenshot(tmp_path / "cluster.png")
             lines = is_whole_at(browser, "#trouble summary")

@@ -53,11 +53,12 @@ def dev(tmp_path):
         while not over.wait(0.1):
             client.future("Carts.total", str(USER), key=str(USER), timeout_s=2).exception()
 
-    (tmp_path / "prices.py").write_text(PRICES)
-    (tmp_path / "carts.py").write_text(CARTS)
+    (folder := tmp_path / "shop").mkdir()
+    (folder / "prices.py").write_text(PRICES)
+    (folder / "carts.py").write_text(CARTS)
     words = "dev", "prices:Prices", "carts:Carts", "--listen", f"{HOST}:0"
     words = sys.executable, "-m", "libevrpc", *words
-    process = Process(words, tmp_path / "log", around=["env", "-C", str(tmp_path)])
+    process = Process(words, tmp_path / "log", around=["env", "-C", str(folder)])
     over = threading.Event()
     with ExitStack() as stack:
         process.start()
@@ -76,10 +77,10 @@ def test_in_a_browser(browser, dev, tmp_path):
 
     center, client = dev
     browser.get(f"http://{center}/")
-    line = f"{tmp_path.name}/prices.py:7"
+    line = "shop/prices.py:7"
     shows("#trouble", "mostly with ZeroDivisionError at")
     [(text, is_whole)] = is_whole_at(browser, "#trouble summary")
-    assert (text.startswith("shop.Prices "), text.endswith(f"{line}."), is_whole) == (True,) * 3
+    assert (text.startswith("shop.Prices "), line in text, is_whole) == (True,) * 3
     assert "Seen by" not in text_of(browser, "#trouble")
     click(browser, "#trouble summary")
     shows("#trouble", "Seen by Carts")
@@ -96,11 +97,11 @@ def test_in_a_browser(browser, dev, tmp_path):
 
     # Rows move as the trouble ends, and the focus stays.
     browser.execute_script("document.querySelector('#services [href$=Prices]').focus()")
-    (tmp_path / "prices.py").write_text(PRICES + "def broken(\n")
+    (tmp_path / "shop/prices.py").write_text(PRICES + "def broken(\n")
     shows("#trouble", "shop.Prices is down: it cannot start at prices.py:11: SyntaxError")
     assert "STOPPED" not in text_of(browser, "#services")
     assert len(browser.find_elements("css selector", "#servers [href$=docs]")) == 1
-    (tmp_path / "prices.py").write_text(PRICES.replace("1 / count", "0.25"))
+    (tmp_path / "shop/prices.py").write_text(PRICES.replace("1 / count", "0.25"))
     shows("#trouble", "None at present")
     assert browser.switch_to.active_element.text == "shop.Prices"
     assert "stopped" in text_of(browser, "#map_history")

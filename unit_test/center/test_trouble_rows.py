@@ -29,8 +29,12 @@ def test_no_name_makes_a_sentence_too_long(kind):
     for size in range(1, 300):
         text, has_gist = headline("\n" + "s" * size, ["[2001:db8::1]:9000"], kind, "g" * 40)
         assert len(text) <= CHARS_MAX
-        assert (text.isprintable(), "g" * 40 in text) == (True, has_gist)
+        assert (text.isprintable(), text.endswith(f"{'g' * 40}.")) == (True, has_gist)
         assert has_gist or size > 40
+
+
+def test_a_long_clause_is_cut():
+    assert headline("S", [], "down", "g" * 200) == (f"S is down: {'g' * 106}...", False)
 
 
 def test_a_clause_without_room_is_the_first_fact(cluster):

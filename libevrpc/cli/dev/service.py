@@ -121,7 +121,7 @@ class Service:
 
     def _on_line(self, line: str, ends: bool) -> None:
         self.last_line = line
-        if found := _FRAME.match(line):
+        if (found := _FRAME.match(line)) and "site-packages" not in found[1]:
             self._place = f" at {os.path.basename(found[1])}:{found[2]}"
         if found := _LISTENING.fullmatch(line):
             self.is_listening = True

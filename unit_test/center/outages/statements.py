@@ -146,7 +146,7 @@ class _Judge:
             (r"The oldest handlers wait(?: for (\w+)\.\w+)? in (.+)", self.wait_holds),
             (r"Origin: (\w+)\.\w+", lambda name: name in (*self.cluster.services, "Stokc")),
             (r"The busiest caller that reports is (.+), at ([\d.]+)/s", self.calls_so_often),
-            (r"(?:At \S+: )?A handler of \S+ still runs (\d+) s after .+", self.start_holds),
+            (r"(?:At \S+: )?A handler (?:of \S+ )?still runs (\d+) s after .+", self.start_holds),
             (r"(?:At \S+: )?Most calls of \w+\.\w+ take over (.+?) here.+", self.some_took),
             (r"Its servers have crashed or no longer report", lambda: bool(self.losses)),
             (r"(\d+) servers? (?:is|are) up(?:, with (.+) again)?", self.are_up),
