@@ -182,10 +182,9 @@ class Tracing:
 
         serves, code = call.side == "server", StatusCode.OK
         parent = propagate.extract(call.metadata) if serves else None
-        # The names of opentelemetry.semconv.attributes.rpc_attributes, then two deprecated ones.
+        # The names of opentelemetry.semconv.attributes.rpc_attributes.
         method = f"{call.service}/{call.method}"
         names: dict[str, str | int] = {"rpc.system.name": "libevrpc", "rpc.method": method}
-        names |= {"rpc.system": "libevrpc", "rpc.service": call.service}
         if not serves:  # Samplers see only the attributes that a span has at its start.
             names |= _target_attributes(call._holder_.settings.target, call.service)
         kind = trace.SpanKind.SERVER if serves else trace.SpanKind.CLIENT
@@ -205,5 +204,5 @@ class Tracing:
         finally:
             context.detach(token)
             span.set_attributes(_address_attributes("network.peer", call.controller.peer))
-            span.set_attributes({"rpc.status_code": code.name, "rpc.grpc.status_code": int(code)})
+            span.set_attribute("rpc.status_code", code.name)
             span.end()

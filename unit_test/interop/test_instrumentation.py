@@ -270,6 +270,7 @@ def test_a_grpcio_program_gets_no_second_span(start, tmp_path, words, disabled, 
     out = start("old", *words, sys.executable, "old.py", **variables)
     wait_until(lambda: "ended with" in out.read_text(), START_S)
     assert "ended with libevrpc" in out.read_text()
-    found = sorted((each["kind"], each["attributes"]["rpc.system"]) for each in spans_in(out))
+    name = "rpc.system" if system == "grpc" else "rpc.system.name"  # grpcio's has the former name.
+    found = sorted((each["kind"], each["attributes"][name]) for each in spans_in(out))
     # Only grpcio's instrumentation can trace a channel.
     assert found == [("SpanKind.CLIENT", system)] * (not disabled) + [("SpanKind.SERVER", system)]

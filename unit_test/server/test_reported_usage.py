@@ -231,7 +231,8 @@ def test_the_service_map_shows_a_steady_rate_as_it_is(start, clock):
         site.pretend(*[0.002] * 100)
         sample, survey = site.sample(), Survey(mock.Mock(), list)
         report = ReportRequest(digest=sample.digest, recent_calls=sample.recent_calls["Shop"])
-        survey.add_server(ServerEntry(site.server.address, ("Shop",)), report)
+        figures = mock.Mock(**{"of.return_value": report})
+        survey.add_server(ServerEntry(site.server.address, ("Shop",)), figures)
         rates.add(round(survey.services["Shop"].recent.calls_per_s))
     assert rates == {100}
 
