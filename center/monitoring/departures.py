@@ -43,7 +43,7 @@ class Departure(NamedTuple):
 
 @dataclass(slots=True)
 class End:
-    """How a server has left. LEFT is settled later: STOPPED by a goodbye after `since_s`."""
+    """How a server has left. LEFT becomes STOPPED if it deregistered after `since_s`, or LOST."""
 
     key: Key
     state: str

@@ -87,7 +87,7 @@ def row_html(links: Mapping[str, str], row: Sequence[Any]) -> str:
         lines.append(
             f'<a href="{escape(links[service])}">The page of {escape(visible(service))}</a>'
         )
-    label = "Stack" if "#" in page else "Calls"  # Only a reader who may see one gets its anchor.
+    label = "Stack" if "#" in page else "Calls"  # The anchor is there only for an admin.
     link = f'<a href="{escape(links[page])}">{label}</a>'
     link *= page != "cluster" and not page.startswith("service?")
     return (

@@ -12,17 +12,17 @@ if TYPE_CHECKING:
     import asyncio
 
 _TICK_S = 0.05
-"""Between two timers. A shorter delay of one is no stall."""
+"""The time between two timers. A timer that is less late than this shows no stall."""
 _WATCH_S = 5.0
 _KEPT = 700
 """A loop that is blocked all the time has at most so many stalls in 70 s."""
 
 
 class Stalls:
-    """Has timers on a loop only for a while after each `watch`. Thread-safe.
+    """Runs short timers on a loop for a few seconds after each `watch`. Thread-safe.
 
     Attributes:
-        watched_from_s: since when it has had them without a break.
+        watched_from_s: the start of the present series of timers.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
